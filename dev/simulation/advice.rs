@@ -223,7 +223,7 @@ fn a_deduplicated_batch_that_commits_its_completions_writes_each_row_once() {
 }
 
 #[test]
-fn a_follow_up_with_the_unique_key_of_its_task_is_skipped() {
+fn a_follow_up_with_the_unique_key_of_its_task_runs() {
     #[derive(Serialize, Deserialize, Task)]
     #[task("next", queue = "order", stored)]
     struct Next(u32);
@@ -241,7 +241,7 @@ fn a_follow_up_with_the_unique_key_of_its_task_is_skipped() {
         let id = post.submit_with(&Order(0), stored().unique("key")).await.expect("a broker");
         site.settle().await;
         assert_eq!(post.status(&id).await.expect("a store").status, StoredStatus::Done);
-        assert_eq!(mailer.sent(), [0; 0]);
+        assert_eq!(mailer.sent().first(), Some(&0));
     });
 }
 

@@ -44,7 +44,10 @@ pub(super) fn uniqueness(case: &Case<'_>) -> Result<(), String> {
             note_if(has_met && !may_repeat(done.end), "uniqueness");
             continue;
         };
-        let holds = !is_duplicate || again.index <= done.index || may_repeat(again.end);
+        // Only the clock of its submitter dates it, so it runs if it has also waited in its queue.
+        let is_in_doubt = second.lacks_store && !second.delay.is_zero();
+        let holds =
+            !is_duplicate || is_in_doubt || again.index <= done.index || may_repeat(again.end);
         case.require(holds, "a duplicate has run", &[first, second])?;
     }
     for (item, sent) in case.sent(Kind::Task).filter(|(item, _)| item.has(Feature::UntilStarted)) {

@@ -407,6 +407,8 @@ mod tests {
         capabilities.delayed_retry = Delay::Native;
         assert_eq!(check(&default, 20, &capabilities), None);
         assert_eq!(check(&default, 8, &capabilities), Some(ErrorKind::Invalid));
+        let capped = RetryPolicy { first_delay: Duration::from_secs(3_600), ..default.clone() };
+        assert_eq!(check(&capped, 20, &capabilities), Some(ErrorKind::Invalid));
         let shrinking = default.with_delay(Duration::ZERO, 0.5, Duration::ZERO);
         assert_eq!(check(&shrinking, 20, &capabilities), Some(ErrorKind::Invalid));
     }

@@ -60,6 +60,10 @@ impl Decoding {
         Self(Some(Arc::new(decoder)))
     }
 
+    pub(crate) const fn has_decoder(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns `None` for a message in Postrider's format.
     pub(crate) fn read(
         &self,

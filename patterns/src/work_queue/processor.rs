@@ -4,7 +4,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, Message};
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
@@ -371,7 +371,7 @@ impl TaskProcessor {
         let Some((arrival, delay)) = received.direct_arrival else {
             return Age { claimed, without_backlog: None };
         };
-        let if_ready_at = |time| (self.env.now() - time).saturating_add(delay);
+        let if_ready_at = |time: Instant| (self.env.now() - time).saturating_add(delay);
         let empty = self.queue_watch.backlog_end().filter(|end| *end < arrival);
         Age {
             claimed: empty.map_or(claimed, |time| claimed.min(if_ready_at(time))),

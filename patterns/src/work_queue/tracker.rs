@@ -134,8 +134,8 @@ impl Entry {
 
     /// Whether the task can stand for a duplicate. A cancellation or an expiry reaches the status much later.
     fn may_succeed(&self, now: Instant) -> bool {
-        let has_expired =
-            self.expires.get().is_some_and(|it| *it <= now) && self.was_never_started();
+        let has_expired = self.expires.get().is_some_and(|it| *it <= now)
+            && !matches!(self.state.borrow().status, TaskStatus::Running { .. });
         !has_expired && !self.is_cancelled() && !self.state.borrow().status.is_final()
     }
 

@@ -274,7 +274,7 @@ async fn names_the_options_that_an_existing_queue_ignores(world: &World) {
     let worker = gate.handle(world.worker()).ttl(HOUR).delivery_limit(9);
     let _worker = worker.start(&transport).await.unwrap();
     assert_eq!(gate.wait_for(1).await, [1]);
-    assert_eq!(count(&lines, "`ttl`: it is 3600s, but the queue keeps none"), 1);
+
     assert_eq!(count(&lines, "`delivery_limit`: it is 9, but the queue keeps 20"), 1);
-    assert_eq!(lines.len(), 2, "{:?}", lines.items());
+    assert_eq!(lines.len(), 1, "{:?}", lines.items());
 }

@@ -136,7 +136,11 @@ async fn an_instance_that_takes_turns_in_vain_calls_the_canary(world: &World) {
     // It has sent the first scout for this type, before the canary runs.
     queue.submit(&Novelty(0)).await.unwrap();
     let room = Unhandled::of(&transport, world.job_queue());
-    eventually_async(async || room.remove_all().await.unwrap(), |removed| *removed == 1).await;
+    eventually_async(
+        async || room.remove_all_or_explain().await.unwrap().0,
+        |removed| *removed == 1,
+    )
+    .await;
     let _canary = new_worker(world, &handled, Duration::ZERO).start(&transport).await.unwrap();
     sleep(3 * SECOND).await;
     queue.submit_all(&novelties(4)).await.unwrap();
@@ -242,9 +246,11 @@ async fn dropping_says_that_a_busy_queue_may_hold_more(world: &World) {
     world.submit(&transport, 0..1).await;
     sleep(SECOND).await;
     let unhandled = Unhandled::of(&transport, world.job_queue());
-    let (removed, doubt) = unhandled.remove_all_or_explain().await.unwrap();
-    assert_eq!(removed, 4);
-    assert!(doubt.unwrap().contains("too busy"));
+    let error = unhandled.remove_all().await.unwrap_err().to_string();
+    assert!(
+        error.contains("too busy") && error.contains("removed") && error.contains('4'),
+        "{error}"
+    );
 }
 
 type Events = Log<(&'static str, u64)>;

@@ -36,7 +36,9 @@ async fn a_selection_counts_the_tasks_that_would_run_earlier() {
         assert_eq!(preview.latest_run_at, (earlier > 0).then(|| now + 168 * HOUR));
     }
 
-    assert_eq!(select(TaskQuery::default().with_due_after(now + HOUR)).await.ids().len(), 3);
+    let run_now = async |query| select(TaskRepair::RunNow.narrow(query)).await.ids().len();
+    assert_eq!(run_now(TaskQuery::default().with_queue("pack")).await, 0);
+    assert_eq!(run_now(TaskQuery::default().with_due_after(now + HOUR)).await, 3);
     let soon = select(TaskQuery::default().with_due_before(now + HOUR)).await;
     let report = soon.repair(&TaskRepair::RunNow, &RepairOptions::default()).await.unwrap();
     assert_eq!((report.done, report.skipped.len()), (1, 1));

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use postrider_core::Transport;
+use postrider_core::{ErrorKind, Transport};
 use postrider_patterns::{
     Context, ErrorClass, HandlerError, Jitter, RetryPolicy, Running, TaskError, TaskStatus,
 };
@@ -16,7 +16,8 @@ tests! {
         cancelled_task_can_still_finish,
         cancelled_task_is_not_retried,
         any_client_can_cancel_a_task_by_its_id,
-        worker_that_starts_later_learns_of_the_cancellation;
+        worker_that_starts_later_learns_of_the_cancellation,
+        a_handle_cannot_cancel_without_a_worker;
     in_memory:
         cancelling_between_attempts_prevents_the_next,
         handlers_that_return_cancelled_are_retried_as_failures;
@@ -101,11 +102,24 @@ async fn any_client_can_cancel_a_task_by_its_id(world: &World) {
 
 async fn worker_that_starts_later_learns_of_the_cancellation(world: &World) {
     let transport = world.transport().await;
+    let (_busy, first) = start(world, &transport, cancelled).await;
+    world.submit(&transport, [0]).await;
+    eventually(|| first.len(), |started| *started == 1).await;
     let handle = submit(&world.work_queue(&transport).await, 1).await;
     handle.cancel().await.unwrap();
     let (_running, started) = start(world, &transport, cancelled).await;
     wait_for_status(&handle, TaskStatus::Cancelled).await;
     assert_eq!(started.items(), [1]);
+}
+
+async fn a_handle_cannot_cancel_without_a_worker(world: &World) {
+    let transport = world.transport().await;
+    let handle = submit(&world.work_queue(&transport).await, 1).await;
+    assert_eq!(handle.cancel().await.unwrap_err().kind(), ErrorKind::Unroutable);
+    let (_running, _started) = start(world, &transport, cancelled).await;
+    wait_for_status(&handle, TaskStatus::Running { attempt: 1 }).await;
+    handle.cancel().await.unwrap();
+    wait_for_status(&handle, TaskStatus::Cancelled).await;
 }
 
 async fn cancelling_between_attempts_prevents_the_next(world: &World) {

@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::Transport;
+use postrider_core::{ErrorKind, Transport};
 use postrider_patterns::{
-    Batch, BatchLimits, DeadReason, OutboxRelay, Store, StoredStatus, SubmitOptions, Task,
-    WorkQueue, Worker, codes, store::InMemoryStore,
+    Batch, BatchLimits, DeadLetterFilter, DeadReason, HandlerError, OutboxRelay, RedriveOptions,
+    Store, StoredStatus, SubmitOptions, Task, WorkQueue, Worker, codes, store::InMemoryStore,
 };
 use postrider_testkit::proxy::Direction;
 use tokio::time::sleep;
@@ -17,7 +17,8 @@ use crate::support::{
 
 tests! {
     any_broker:
-        a_stored_task_expires_in_the_prefetch;
+        a_stored_task_expires_in_the_prefetch,
+        a_longer_time_than_that_of_the_queue_is_refused;
     on_servers:
         a_task_expires_while_its_submitter_is_cut_off;
     in_memory:
@@ -26,6 +27,8 @@ tests! {
         the_time_of_a_worker_applies_in_its_prefetch,
         a_task_expires_in_an_open_batch,
         a_task_expires_in_the_outbox,
+        a_postponed_or_retried_task_expires,
+        the_time_of_a_worker_applies_to_an_older_queue,
         a_task_expires_while_it_waits_for_a_handler;
 }
 
@@ -169,4 +172,56 @@ async fn a_task_expires_while_the_broker_blocks_its_submitter(world: &World) {
     let (memory, transport) = (world.memory_transport(), world.transport().await);
     let (queue, broker) = (world.work_queue(&transport).await, memory.broker());
     submit_during(world, &queue, || broker.raise_alarm("disk"), || broker.clear_alarm()).await;
+}
+
+async fn a_postponed_or_retried_task_expires(world: &World) {
+    let transport = world.transport().await;
+    let (ttl, plain) = (10 * SECOND, SubmitOptions::default());
+    for (round, worker, options) in
+        [(1, world.worker(), within(ttl)), (2, world.worker().ttl(ttl), plain)]
+    {
+        let started = Log::default();
+        let log = started.clone();
+        let worker = worker.on(move |Job { number }, _| {
+            log.push(number);
+            async move {
+                Err(match number {
+                    1 => HandlerError::postpone(6 * SECOND),
+                    _ => HandlerError::throttled("busy", 6 * SECOND),
+                })
+            }
+        });
+        let running = worker.start(&transport).await.unwrap();
+        submit(world, &transport, 1, options.clone()).await;
+        submit(world, &transport, 2, options).await;
+        sleep(60 * SECOND).await;
+        assert_expired(world, &transport, 2 * round).await;
+        assert_eq!(started.len(), 4);
+        running.stop(SECOND).await;
+    }
+}
+
+async fn the_time_of_a_worker_applies_to_an_older_queue(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    world.submit(&transport, [1]).await;
+    submit(world, &transport, 2, SubmitOptions::default().with_delay(55 * SECOND)).await;
+    sleep(60 * SECOND).await;
+    gate.open(2);
+    let _running = gate.handle(world.worker().ttl(10 * SECOND)).start(&transport).await.unwrap();
+    assert_expired(world, &transport, 1).await;
+    assert_eq!(gate.wait_for(1).await, [2]);
+    let letters = world.dead_letters(&transport, &world.job_queue());
+    let _report =
+        letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await.unwrap();
+    assert_eq!(gate.wait_for(2).await, [2, 1]);
+}
+
+async fn a_longer_time_than_that_of_the_queue_is_refused(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let start = async |seconds: u32| {
+        gate.handle(world.worker().ttl(seconds * SECOND)).start(&transport).await
+    };
+    let _running = (start(60).await.unwrap(), start(30).await.unwrap());
+    let error = start(61).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Mismatch && error.message().contains("`ttl`"), "{error}");
 }

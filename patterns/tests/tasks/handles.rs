@@ -1,7 +1,9 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::StreamExt;
-use postrider_core::{Address, ErrorKind, Message, Queue, Transport, TransportEvent};
+use postrider_core::{
+    Address, Binding, ErrorKind, Exchange, Message, Queue, Topology, Transport, TransportEvent,
+};
 use postrider_patterns::{
     Context, Deduplicate, ErrorClass, HandlerError, Limits, PublishError, SubmitOptions, Task,
     TaskError, TaskState, TaskStatus, TaskWithResult, WorkQueue, Worker, codes,
@@ -31,6 +33,7 @@ tests! {
         connection_loss_of_the_worker_costs_an_attempt;
     in_memory:
         handle_ends_when_its_task_was_cancelled_or_has_expired,
+        handle_ends_with_an_undecodable_report,
         ttl_does_not_end_a_started_task,
         sends_progress_at_most_four_times_a_second,
         task_succeeds_when_its_result_is_too_large,
@@ -227,6 +230,10 @@ async fn handle_ends_when_its_task_was_cancelled_or_has_expired(world: &World) {
     let cancelled = submit(&queue, 1).await;
     let options = SubmitOptions::default().with_delay(40 * SECOND).with_ttl(10 * SECOND);
     let expired = queue.submit_for_result(&Job { number: 2 }, options).await.unwrap();
+    // The queue of a worker that receives cancellations, but takes no task.
+    let control =
+        Topology::new().exchange(Exchange::fanout("job.control")).queue(Queue::classic("paused"));
+    transport.declare(&control.bind(Binding::queue("job.control", "paused", ""))).await.unwrap();
     cancelled.cancel().await.unwrap();
     for (handle, seconds) in [(cancelled, 30), (expired, 80)] {
         let error = handle.result().await.unwrap_err();
@@ -394,4 +401,15 @@ async fn connection_loss_ends_handles_submitted_before_and_during_it(world: &Wor
     assert!(matches!(error, TaskError::Unknown { .. }), "{error}");
     // The tasks are still in the queue.
     assert_eq!(ready(&*other, "job").await, 2);
+}
+
+async fn handle_ends_with_an_undecodable_report(world: &World) {
+    let transport = world.transport().await;
+    let handle = submit(&world.work_queue(&transport).await, 1).await;
+    let reports = take(&*transport, "job").await.reply_to.unwrap();
+    let report = Message::new("{")
+        .with_type("postrider.task.report")
+        .with_correlation_id(handle.id().to_string());
+    publish(&*transport, Address::queue(reports), report).await;
+    assert!(matches!(in_time(handle.result()).await, Err(TaskError::Unknown { .. })));
 }

@@ -1,9 +1,9 @@
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::Transport;
+use postrider_core::{Error, ErrorKind, Transport};
 use postrider_patterns::{
-    HandlerError, Store, SubmitOptions, TaskError, TaskHandle, TaskStatus, WorkQueue,
-    store::InMemoryStore,
+    Context, HandlerError, Jitter, RetryPolicy, Store, SubmitOptions, Task, TaskError, TaskHandle,
+    TaskStatus, WorkQueue, Worker, store::InMemoryStore,
 };
 use postrider_testkit::hooks::{Call, HookedStore, Hooks};
 use tokio::time::sleep;
@@ -28,7 +28,13 @@ tests! {
     in_memory:
         completed_task_sends_its_result_after_a_connection_loss,
         a_slow_store_lets_no_duplicate_pass,
-        a_task_that_expires_in_an_outage_takes_no_key;
+        a_task_that_expires_in_an_outage_takes_no_key,
+        each_type_has_its_own_keys_also_after_a_rename,
+        a_task_can_submit_its_own_key,
+        a_successor_does_not_replace_the_retry_before_it,
+        a_more_urgent_tracked_duplicate_runs_first,
+        a_slow_clock_is_noticed_after_a_delay_or_a_backlog,
+        a_key_that_cannot_be_checked_fails_the_attempt;
 }
 
 async fn completed_task_sends_its_result_after_a_connection_loss(world: &World) {
@@ -205,4 +211,174 @@ async fn a_task_that_expires_in_an_outage_takes_no_key(world: &World) {
     queue.submit_with(&Job { number: 1 }, brief).await.unwrap();
     submit_untracked(&queue, 2).await;
     assert_eq!(gate.wait_for(1).await, [2]);
+}
+
+fn unique() -> SubmitOptions {
+    SubmitOptions::default().unique("key")
+}
+
+/// Returns a worker and a work queue that share a store.
+async fn with_store(world: &World) -> (Arc<dyn Transport>, Worker, WorkQueue) {
+    let transport = world.transport().await;
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
+    (transport, world.worker().store(&store), queue)
+}
+
+/// The ways in which a key is checked.
+#[derive(Debug, Clone, Copy)]
+enum Way {
+    Plain,
+    Tracked,
+    Stored,
+    AtSubmission,
+}
+
+impl Way {
+    const ALL: [Self; 4] = [Self::Plain, Self::Tracked, Self::Stored, Self::AtSubmission];
+
+    /// A handle has the key only while it exists.
+    async fn submit(self, queue: &WorkQueue, task: &impl Task) -> Option<TaskHandle> {
+        match self {
+            Self::Plain => drop(queue.submit_with(task, unique()).await.unwrap()),
+            Self::Tracked => return Some(queue.submit_tracked(task, unique()).await.unwrap()),
+            Self::Stored => drop(queue.submit_with(task, unique().stored()).await.unwrap()),
+            Self::AtSubmission => drop(queue.submit_unique(task, unique()).await.unwrap()),
+        }
+        None
+    }
+}
+
+async fn each_type_has_its_own_keys_also_after_a_rename(world: &World) {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Mail(u32);
+    impl Task for Mail {
+        const TYPE: &'static str = "mail";
+        const QUEUE: &'static str = Job::QUEUE;
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Letter(u32);
+    impl Task for Letter {
+        const TYPE: &'static str = "letter";
+        const QUEUE: &'static str = Job::QUEUE;
+        const FORMER_NAMES: &'static [&'static str] = &["mail"];
+    }
+    for way in Way::ALL {
+        let ((transport, worker, queue), gate) = (with_store(world).await, Gate::default());
+        let _job = way.submit(&queue, &Job { number: 1 }).await;
+        let _mail = way.submit(&queue, &Mail(2)).await;
+        let _letter = way.submit(&queue, &Letter(3)).await;
+        sleep(SECOND).await;
+        gate.open(3);
+        let passing = gate.clone();
+        let worker = gate.handle(worker.concurrency(1)).on(move |Letter(number), _| {
+            let gate = passing.clone();
+            async move { gate.pass(number).await.map(drop) }
+        });
+        let running = worker.start(&transport).await.unwrap();
+        sleep(60 * SECOND).await;
+        assert_eq!(gate.started(), [1, 2], "{way:?}");
+        running.stop(SECOND).await;
+    }
+}
+
+async fn a_task_can_submit_its_own_key(world: &World) {
+    for way in Way::ALL {
+        let ((transport, worker, queue), log) = (with_store(world).await, Log::default());
+        let state = (queue.clone(), log.clone());
+        let worker = worker.on(move |Job { number }, _| {
+            let (queue, log) = state.clone();
+            async move {
+                log.push(number);
+                let next = Job { number: number + 1 };
+                let _next = if number < 5 { way.submit(&queue, &next).await } else { None };
+                sleep(10 * SECOND).await;
+                log.push(number);
+                Ok(())
+            }
+        });
+        let running = worker.start(&transport).await.unwrap();
+        let _first = way.submit(&queue, &Job { number: 1 }).await;
+        sleep(18 * SECOND).await;
+        // The second page has the key.
+        let _duplicate = way.submit(&queue, &Job { number: 9 }).await;
+        sleep(120 * SECOND).await;
+        assert_eq!(log.items(), [1, 1, 2, 2, 3, 3, 4, 4, 5, 5], "{way:?}");
+        running.stop(SECOND).await;
+    }
+}
+
+async fn a_successor_does_not_replace_the_retry_before_it(world: &World) {
+    for way in [Way::Plain, Way::Stored] {
+        let ((transport, worker, queue), log) = (with_store(world).await, Log::default());
+        let state = (queue.clone(), log.clone());
+        let worker = worker.on(move |Job { number }, context: Context| {
+            let (queue, log) = state.clone();
+            async move {
+                if number == 1 && context.attempt() == 1 {
+                    let _next = way.submit(&queue, &Job { number: 2 }).await;
+                    return Err(HandlerError::transient("after the submission"));
+                }
+                sleep(10 * SECOND).await;
+                log.push(number);
+                Ok(())
+            }
+        });
+        let later = RetryPolicy::never().with_delayed(1).with_delay(5 * SECOND, 1.0, 5 * SECOND);
+        let running =
+            worker.retry(later.with_jitter(Jitter::None)).start(&transport).await.unwrap();
+        let _first = way.submit(&queue, &Job { number: 1 }).await;
+        sleep(60 * SECOND).await;
+        assert_eq!(log.items(), [2, 1], "{way:?}");
+        running.stop(SECOND).await;
+    }
+}
+
+async fn a_more_urgent_tracked_duplicate_runs_first(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let queue = world.work_queue(&transport).await;
+    world.submit(&transport, [0]).await;
+    let _first = submit(&queue, 1).await;
+    let _urgent =
+        queue.submit_tracked(&Job { number: 2 }, unique().with_priority(9)).await.unwrap();
+    sleep(SECOND).await;
+    gate.open(3);
+    let _running = gate.handle(single_worker(world)).start(&transport).await.unwrap();
+    sleep(60 * SECOND).await;
+    assert_eq!(gate.started(), [2, 0]);
+}
+
+async fn a_slow_clock_is_noticed_after_a_delay_or_a_backlog(world: &World) {
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let behind = TestTransport::with_clock_behind(world.transport().await, 3_600 * SECOND);
+    let queue = world.work_queue(&behind).await;
+    submit_untracked(&queue, 1).await;
+    world.submit(&transport, [0]).await;
+    submit_untracked(&queue, 2).await;
+    gate.open(9);
+    let _running = gate.handle(single_worker(world)).start(&transport).await.unwrap();
+    sleep(SECOND).await;
+    submit_untracked(&queue, 3).await;
+    sleep(SECOND).await;
+    queue.submit_with(&Job { number: 4 }, unique().with_delay(5 * SECOND)).await.unwrap();
+    sleep(60 * SECOND).await;
+    assert_eq!(gate.started(), [1, 0, 3, 4]);
+}
+
+async fn a_key_that_cannot_be_checked_fails_the_attempt(world: &World) {
+    #[derive(Debug)]
+    struct Damaged;
+    impl Hooks for Damaged {
+        async fn before(&self, _: Call<'_>) -> postrider_core::Result<()> {
+            Err(Error::new(ErrorKind::Invalid, "read", "the item is damaged"))
+        }
+    }
+    let (transport, gate) = (world.transport().await, Gate::default());
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let store: Arc<dyn Store> = HookedStore::new(&store, Damaged);
+    let _running = gate.handle(world.worker().store(&store)).start(&transport).await.unwrap();
+    submit_untracked(&world.work_queue(&transport).await, 1).await;
+    let dead = wait_for_dead_letters(&world.dead_letters(&transport, &world.job_queue()), 1).await;
+    assert!(dead[0].error().unwrap().contains("damaged"), "{dead:?}");
+    assert!(gate.started().is_empty());
 }

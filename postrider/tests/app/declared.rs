@@ -102,12 +102,61 @@ async fn an_option_of_the_submission_wins() {
         options().not_unique(),
         options().unique_until_started("own"),
         options().with_id("chosen"),
-        options().with_delay(SECOND),
     ];
     for (note, options) in (1..).zip(all) {
         post.submit_with(&index("a", note), options).await.unwrap();
     }
-    assert_eq!(run(&post, |jobs| jobs).await, [2, 3, 4, 1, 5]);
+    assert_eq!(run(&post, |jobs| jobs).await, [2, 3, 4, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_key_applies_with_a_delay_or_a_time() {
+    let (post, options) = (connect(), SubmitOptions::default);
+    let time = post.transport().env().timestamp_after(9 * SECOND);
+    for (note, options) in (1..).zip([options().with_delay(5 * SECOND), options().at(time)]) {
+        post.submit_with(&index("a", note), options.clone()).await.unwrap();
+        post.submit_with(&Build(10 + note), options.with_priority(0)).await.unwrap();
+    }
+    assert_eq!(run(&post, |jobs| jobs).await, [1, 11]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_with_a_declared_key_submits_its_next_page() {
+    #[derive(Serialize, Deserialize, Task)]
+    #[task("import", unique = |_| "all")]
+    struct Import(u32);
+
+    async fn import(
+        post: Postrider,
+        seen: State<Seen>,
+        Import(page): Import,
+    ) -> anyhow::Result<()> {
+        if page < 5 {
+            post.submit(&Import(page + 1)).await?;
+        }
+        sleep(SECOND).await;
+        seen.lock().unwrap().push(page);
+        Ok(())
+    }
+    let post = connect();
+    post.submit(&Import(1)).await.unwrap();
+    let seen = Seen::default();
+    let _service = post.service("imports").state(seen.clone()).task(import).start().await.unwrap();
+    sleep(60 * SECOND).await;
+    assert_eq!(*seen.lock().unwrap(), [1, 2, 3, 4, 5]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_work_queue_keeps_its_options_when_the_store_is_set() {
+    let post = connect();
+    let queue =
+        postrider::WorkQueue::builder(post.transport()).max_handles(0).connect().await.unwrap();
+    let post =
+        Postrider::new(post.transport()).with_work_queue(queue).with_store(post.store().unwrap());
+    post.submit(&index("a", 1)).await.unwrap();
+    let tracked =
+        post.work_queue().await.unwrap().submit_tracked(&Build(1), SubmitOptions::default()).await;
+    assert!(tracked.unwrap_err().to_string().contains("max_handles"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use postrider::{
     },
     inmemory::InMemory,
     middleware::Deduplicate,
-    store::{ItemChange, ItemQuery},
+    store::{InMemoryStore, ItemChange, ItemQuery},
     work_queue::TaskError,
 };
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ pub(crate) async fn write(store: &Arc<dyn Store>, url: &str) {
     assert_replies(store, env, "first", "first").await;
     assert!(!is_duplicate_message(store, env).await);
     name_broker(store, url).await;
-    assert_eq!(run_unique_task(store, env, 1, Duration::ZERO).await.unwrap(), 7);
+    assert_eq!(run_unique_task(store, env, 1).await.unwrap(), 7);
 }
 
 /// Completes no key, because that would start the deletion of those that have expired.
@@ -82,8 +82,8 @@ pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     assert_eq!(keys.claim(&claim("claimed", 1), TIMEOUT).await.unwrap(), ClaimStatus::Claimed);
     assert_replies(store, env, "second", "first").await;
     assert!(is_duplicate_message(store, env).await);
-    // Without a delay, the worker would see that the task has just arrived, and ignore the clock of its submitter.
-    let repeated = run_unique_task(store, env, 2, Duration::from_millis(1)).await;
+
+    let repeated = run_unique_task(store, env, 2).await;
     assert!(matches!(repeated, Err(TaskError::Duplicate)), "{repeated:?}");
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn resume_after_retention(store: &Arc<dyn Store>, env: &Env) {
     .await;
     assert_replies(store, env, "second", "second").await;
     assert!(!is_duplicate_message(store, env).await);
-    assert_eq!(run_unique_task(store, env, 2, Duration::from_millis(1)).await.unwrap(), 7);
+    assert_eq!(run_unique_task(store, env, 2).await.unwrap(), 7);
 }
 
 fn claim(name: &str, owner: u128) -> Claim {
@@ -168,12 +168,7 @@ async fn name_broker(store: &Arc<dyn Store>, store_url: &str) {
 }
 
 /// Runs a task that was submitted long ago, before any other with its key was completed. The seed determines its ID.
-async fn run_unique_task(
-    store: &Arc<dyn Store>,
-    env: &Env,
-    seed: u64,
-    delay: Duration,
-) -> Result<u64, TaskError> {
+async fn run_unique_task(store: &Arc<dyn Store>, env: &Env, seed: u64) -> Result<u64, TaskError> {
     // Tests that load the same fixture share the broker with its name.
     static BROKER: Mutex<()> = Mutex::const_new(());
     let _alone = BROKER.lock().await;
@@ -184,9 +179,11 @@ async fn run_unique_task(
         .map(|env| Arc::new(InMemory::connect_with(&url, env).unwrap()) as Arc<dyn Transport>);
     let keys = Arc::new(DurableIdempotencyStore::new(store));
     let worker = worker().idempotency_store(keys).start(&present).await.unwrap();
-    let tasks = WorkQueue::new(&past).await.unwrap();
+    // A worker would doubt the clock of a submitter without a store, because the task has just arrived.
+    let clock: Arc<dyn Store> = Arc::new(InMemoryStore::new(past.env().clone()));
+    let tasks = WorkQueue::builder(&past).store(&clock).connect().await.unwrap();
     let options = SubmitOptions::default().unique("order-7");
-    let options = if delay.is_zero() { options } else { options.with_delay(delay) };
+
     let task = tasks.submit_for_result(&Pay { cents: 7 }, options).await.unwrap();
     let result = timeout(TIMEOUT, task.result()).await.unwrap();
     worker.stop(TIMEOUT).await;

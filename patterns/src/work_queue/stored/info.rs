@@ -48,8 +48,8 @@ pub struct TaskInfo {
     pub updated_at: DateTime<Utc>,
     /// When the task has ended.
     pub finished_at: Option<DateTime<Utc>>,
-    /// When a queued or retrying task is due. A time in the past means that it waits for a worker or a limit. `None` also if a
-    /// worker without the store has delayed it.
+    /// When a queued or retrying task is due. A time in the past means that it waits for a worker or a limit. `None` also if
+    /// the store does not know that time.
     pub next_run_at: Option<DateTime<Utc>>,
     /// The first failed attempt and the latest nine, the oldest first.
     pub failures: Vec<TaskFailure>,

@@ -103,7 +103,7 @@ impl<'a> SubmissionKey<'a> {
         let is_relative = free.own.link.as_ref().is_some_and(|it| it.is_relative(&last.link()));
         let has_key = |it: &Versioned| match merge {
             _ if it.record.has_cancellation || is_relative => false,
-            _ if is_overdue && it.record.started_at.is_none() => false,
+            _ if is_overdue && it.record.status != StoredStatus::Running => false,
             Merge::UntilEnded(_) => !it.record.status.is_finished(),
             _ => it.record.status == StoredStatus::Queued && it.record.started_at.is_none(),
         };

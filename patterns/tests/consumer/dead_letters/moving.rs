@@ -21,7 +21,7 @@ tests! {
         reports_messages_that_cannot_be_redriven,
         discards_matching_messages;
     not_rabbitmq_4_0:
-        window_limits_the_messages_that_are_inspected_at_once;
+        the_window_limits_only_a_peek;
 }
 
 async fn take_many(transport: &dyn Transport, queue: &str, count: usize) -> Vec<Message> {
@@ -138,16 +138,16 @@ async fn discards_matching_messages(world: &World) {
     assert_eq!(dead_letters.count().await.unwrap(), 0);
 }
 
-async fn window_limits_the_messages_that_are_inspected_at_once(world: &World) {
+async fn the_window_limits_only_a_peek(world: &World) {
     let transport = world.transport().await;
     let dead_letters = add_dead_letters(world, &transport, 10).await.with_window(3);
     let last = DeadLetterFilter::all().message_id("9");
     let report = dead_letters.discard(&last).await.unwrap();
-    assert_eq!((report.done, report.skipped, report.unseen), (0, 3, 7));
+    assert_eq!((report.done, report.skipped, report.unseen), (1, 9, 0));
     assert_eq!(ids(&dead_letters.peek(10).await.unwrap()), [0, 1, 2]);
     let report = dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
-    assert_eq!(report.unwrap().done, 10);
-    let redriven = take_many(&*transport, &world.job_queue(), 10).await;
-    assert_eq!(redriven.iter().map(id).collect::<Vec<_>>(), (0..10).collect::<Vec<_>>());
+    assert_eq!(report.unwrap().done, 9);
+    let redriven = take_many(&*transport, &world.job_queue(), 9).await;
+    assert_eq!(redriven.iter().map(id).collect::<Vec<_>>(), (0..9).collect::<Vec<_>>());
     assert_eq!(dead_letters.count().await.unwrap(), 0);
 }

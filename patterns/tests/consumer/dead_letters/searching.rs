@@ -25,6 +25,7 @@ tests! {
         a_busy_queue_does_not_seem_empty,
         a_reader_does_not_hide_blocked_keys_from_a_starting_subscription,
         an_edited_dead_letter_stays_if_its_copy_fails,
+        a_discard_also_deletes_the_originals,
         an_edit_is_not_sent_if_its_original_cannot_be_stored,
         an_edit_continues_if_the_topology_has_no_place_for_originals;
 }
@@ -191,4 +192,14 @@ async fn a_reader_does_not_hide_blocked_keys_from_a_starting_subscription(world:
     drop((reader, held));
     assert_eq!(log.len(), 0);
     wait_for_ready(&*transport, dead_letters.queue(), 2).await;
+}
+
+async fn a_discard_also_deletes_the_originals(world: &World) {
+    let transport = world.transport().await;
+    let dead_letters = add_dead_letters(world, &transport, 3).await;
+    for dead in all(&dead_letters).await {
+        dead_letters.originals().import(&dead).await.unwrap();
+    }
+    let report = dead_letters.discard(&DeadLetterFilter::all().message_id("1")).await.unwrap();
+    assert_eq!((report.done, ids(&all(&dead_letters.originals()).await)), (1, vec![0, 2]));
 }

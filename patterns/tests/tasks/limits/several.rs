@@ -13,6 +13,7 @@ tests! {
         a_limit_for_each_key_and_a_total_both_hold_and_are_used,
         many_keys_take_turns_at_a_total,
         two_rates_of_one_key_count_apart,
+        reordered_limits_keep_their_counts,
         tasks_that_wait_for_one_host_hold_up_no_others,
         keys_have_their_own_numbers;
 }
@@ -114,4 +115,18 @@ async fn tasks_that_wait_for_one_host_hold_up_no_others(world: &World) {
     assert_eq!(sorted(billing.runs.numbers("a")), [0, 1_000, 2_000]);
     sleep(30 * SECOND).await;
     assert_eq!((&billing.runs.numbers("a")[3..], billing.parked().await), (&[1, 2, 3][..], 196));
+}
+
+async fn reordered_limits_keep_their_counts(world: &World) {
+    let billing = Billing::new(world).await;
+    let (quick, daily) =
+        (by_customer(Limit::per_second(9)), by_customer(Limit::per(2, 86_400 * SECOND)));
+    for limits in [[quick.clone(), daily.clone()], [daily, quick]] {
+        let (running, _link) =
+            billing.start(limits.into_iter().fold(billing.worker(MILLI), Worker::limit)).await;
+        billing.submit("a", 0..2).await;
+        sleep(600 * SECOND).await;
+        assert_eq!(billing.runs.of("a").len(), 2);
+        running.stop(SECOND).await;
+    }
 }

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use postrider_core::{ErrorKind, Transport};
 use postrider_patterns::{
     Codec, Context, Defaults, ErrorClass, HandlerError, MessageId, OutboxRelay, RetryPolicy,
-    Service, StoredStatus, SubmitOptions, TaskError, Tasks, WorkQueue, codes,
+    Service, StoredStatus, SubmitOptions, Task, TaskError, TaskWithResult, Tasks, WorkQueue, codes,
     store::{Tenant, Tenants},
     work_queue::TaskQuery,
 };
@@ -21,13 +21,14 @@ tests! {
         status_follows_the_task,
         results_are_stored_in_both_codecs,
         tasks_of_the_outbox_are_recorded_by_their_commit,
-        worker_without_a_store_reports_through_the_broker,
+        worker_without_a_store_leaves_stored_tasks_to_others,
         stored_task_can_also_be_tracked;
     in_memory:
         waiting_attempts_and_postponed_tasks_are_not_finished,
         service_passes_its_store_to_workers,
         finished_tasks_are_deleted_after_their_retention,
-        task_with_a_too_large_result_is_done,
+        a_result_is_stored_or_its_task_fails,
+        a_stored_task_fails_if_no_worker_has_the_store,
         mistakes_have_clear_errors,
         only_stored_tasks_use_the_store,
         thousands_of_waiters_share_their_reads,
@@ -85,15 +86,27 @@ async fn tasks_of_the_outbox_are_recorded_by_their_commit(world: &World) {
     assert_eq!(setup.result(&id).await, 8);
 }
 
-async fn worker_without_a_store_reports_through_the_broker(world: &World) {
-    let setup = Setup::new(world).await;
-    let worker = world.worker().on_result(|job: Job, _| async move {
-        job.number.checked_sub(1).ok_or_else(|| HandlerError::rejected("ZERO", "too small"))
-    });
-    let _running = setup.start(worker).await;
-    let (good, bad) = (setup.submit(3).await, setup.submit(0).await);
-    assert_eq!(setup.result(&good).await, 2);
-    assert_eq!(setup.wait_for(&bad, StoredStatus::Failed).await.error.unwrap().code(), "ZERO");
+async fn worker_without_a_store_leaves_stored_tasks_to_others(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let id = setup.submit(3).await;
+    world.submit(&setup.transport, [1]).await;
+    gate.open(2);
+    let _without_store = setup.start(gate.handle(world.worker().concurrency(1))).await;
+    gate.wait_for(1).await;
+    let _running = setup.start_doubling().await;
+    assert_eq!((setup.result(&id).await, gate.started()), (6, vec![1]));
+}
+
+async fn a_stored_task_fails_if_no_worker_has_the_store(world: &World) {
+    let (setup, gate) = (Setup::new(world).await, Gate::default());
+    let service = Service::new("jobs", &setup.transport).worker(gate.handle(world.worker()));
+    let (running, id) = (service.start().await.unwrap(), setup.submit(1).await);
+    sleep(5 * SECOND).await;
+    let problems = running.monitor().health().problems;
+    assert!(problems.iter().any(|it| it.message.contains("Worker::store")), "{problems:?}");
+    sleep(HOUR).await;
+    assert_eq!(setup.get(&id).await.error.unwrap().code(), codes::UNKNOWN_TASK);
+    assert!(gate.started().is_empty());
 }
 
 async fn stored_task_can_also_be_tracked(world: &World) {
@@ -164,17 +177,29 @@ async fn finished_tasks_are_deleted_after_their_retention(world: &World) {
     assert_eq!(setup.get(&waiting).await.status, StoredStatus::Queued);
 }
 
-async fn task_with_a_too_large_result_is_done(world: &World) {
+async fn a_result_is_stored_or_its_task_fails(world: &World) {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Text(usize);
+    impl Task for Text {
+        const TYPE: &'static str = Job::TYPE;
+    }
+    impl TaskWithResult for Text {
+        type Output = String;
+    }
     let setup = Setup::new(world).await;
-    let worker = setup.worker().max_result_bytes(1);
-    let running = setup.start(worker.on_result(|job: Job, _| async move { Ok(job.number) })).await;
-    let (small, large) = (setup.submit(1).await, setup.submit(1_000_000).await);
-    assert_eq!(setup.result(&small).await, 1);
-    let task = setup.wait_for(&large, StoredStatus::Done).await;
-    let Err(TaskError::ResultNotStored(error)) = task.result::<u32>() else { panic!("{task:?}") };
-    assert_eq!((error.class(), error.code()), (ErrorClass::Invalid, codes::RESULT_TOO_LARGE));
-    assert!(error.message().contains("max_result_bytes"), "{error}");
-    assert_eq!(running.stats().dead_lettered, 0);
+    for (worker, too_large) in
+        [(setup.worker(), 17 << 20), (setup.worker().max_result_bytes(400_000), 400_001)]
+    {
+        let running = setup
+            .start(worker.on_result(|Text(bytes), _| async move { Ok("a".repeat(bytes)) }))
+            .await;
+        let submit = async |bytes| setup.queue.submit_with(&Text(bytes), stored()).await.unwrap();
+        let (fitting, large) = (submit(300_000).await, submit(too_large).await);
+        assert_eq!(in_time(setup.tasks.result::<String>(&fitting)).await.unwrap().len(), 300_000);
+        let error = setup.wait_for(&large, StoredStatus::Failed).await.error.unwrap();
+        assert_eq!((error.class(), error.code()), (ErrorClass::Invalid, codes::RESULT_TOO_LARGE));
+        running.stop(SECOND).await;
+    }
 }
 
 async fn mistakes_have_clear_errors(world: &World) {

@@ -27,7 +27,7 @@ tests! {
         failed_task_runs_again_only_after_a_redrive,
         other_dead_letters_are_not_copied,
         status_queue_leaves_the_queues_of_users_alone,
-        status_queue_warns_of_other_messages,
+        status_queue_records_reports_and_warns_of_other_messages,
         longest_queue_names_have_their_own_status_queues,
         outbox_declares_the_status_queue_once,
         cancellation_outlives_its_dead_letter,
@@ -186,18 +186,17 @@ async fn status_queue_leaves_the_queues_of_users_alone(world: &World) {
     assert_eq!(ready(&*setup.transport, &own).await, 1);
 }
 
-async fn status_queue_warns_of_other_messages(world: &World) {
+async fn status_queue_records_reports_and_warns_of_other_messages(world: &World) {
     let setup = Setup::new(world).await;
     let id = setup.submit(1).await;
     let (lines, _recording) = record_warnings();
-    let without_store = world.worker().on_result(|job: Job, context| async move {
-        context.progress(0.5, "half");
-        sleep(SECOND).await;
-        Ok(job.number)
-    });
-    let _running = setup.start(without_store).await;
-    assert_eq!(setup.result(&id).await, 1);
+    // As a worker of 0.1 without a store has left it.
+    let report = Message::new(r#"{"state":"done","attempt":1,"result":7}"#)
+        .with_type("postrider.task.report")
+        .with_correlation_id(id.to_string());
     let status = Address::queue(format!("{}.postrider.status", world.job_queue()));
+    publish(&*setup.transport, status.clone(), report).await;
+    assert_eq!(setup.result(&id).await, 7);
     publish(&*setup.transport, status, Message::new("shipped")).await;
     sleep(SECOND).await;
     assert_eq!(lines.items().iter().filter(|line| line.contains("no notice")).count(), 1);

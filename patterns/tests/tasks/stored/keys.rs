@@ -21,6 +21,8 @@ tests! {
         a_payload_is_skipped_after_a_later_one_has_started,
         a_worker_publishes_the_debounced_task_of_an_ended_submitter,
         a_cancelled_or_lost_task_frees_its_key,
+        a_duplicate_gives_its_priority_and_its_earlier_time,
+        a_debounced_task_keeps_the_highest_priority,
         contradicting_options_are_refused;
 }
 
@@ -175,4 +177,40 @@ async fn a_payload_is_skipped_after_a_later_one_has_started(world: &World) {
             (status, StoredStatus::Done)
         );
     }
+}
+
+/// Starts a worker, and returns the numbers of the tasks that run within a minute.
+async fn run_in_order(setup: &Setup<'_>) -> Vec<u32> {
+    let gate = Gate::default();
+    gate.open(9);
+    let running = setup.start(gate.handle(setup.worker().concurrency(1).prefetch(1))).await;
+    sleep(60 * SECOND).await;
+    running.stop(SECOND).await;
+    gate.started()
+}
+
+async fn a_duplicate_gives_its_priority_and_its_earlier_time(world: &World) {
+    let setup = Setup::new(world).await;
+    for (first, duplicate) in [
+        (until_started(), until_started().with_priority(9)),
+        (until_started().with_priority(9).with_delay(HOUR), until_started()),
+    ] {
+        setup.submit(0).await;
+        let id = setup.submit_with(1, first).await;
+        assert_eq!(submit(&setup, 2, duplicate).await, (id.clone(), true));
+        assert_eq!(
+            setup.submit_with(3, until_started().with_priority(0).with_delay(DAY)).await,
+            id
+        );
+        assert_eq!((run_in_order(&setup).await, setup.result(&id).await), (vec![1, 0], 1));
+    }
+}
+
+async fn a_debounced_task_keeps_the_highest_priority(world: &World) {
+    let setup = Setup::new(world).await;
+    setup.submit(0).await;
+    setup.submit_with(1, debounced().with_priority(9)).await;
+    setup.submit_with(2, debounced()).await;
+    sleep(10 * SECOND).await;
+    assert_eq!(run_in_order(&setup).await, [2, 0]);
 }

@@ -65,15 +65,6 @@ async fn a_cancelled_saga_takes_its_waiting_task_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_without_a_store_ends_the_step_too() {
-    let world = World::new();
-    let _sagas = world.start(|it| it.saga_fn(job)).await;
-    let plain = Postrider::new(world.post.transport()).service("plain").state(world.log.clone());
-    let _worker = plain.task(work).start().await.unwrap();
-    assert_eq!(in_time(world.post.saga("1").run(&Job(2))).await.unwrap(), 2);
-}
-
-#[tokio::test(start_paused = true)]
 async fn after_the_pivot_a_failed_task_waits_for_its_redrive() {
     let world = World::new();
     let job =
