@@ -9,7 +9,7 @@ use super::{
     Attempts, Ending, FromStore, Outcome, Runner, Scope, carried::Carried,
     dead_letter_writer::is_refused, received::Slot,
 };
-use crate::error::HandlerError;
+use crate::{error::HandlerError, message::headers};
 
 /// Returns the message to its queue on drop.
 pub(super) struct ActiveDelivery {
@@ -61,6 +61,10 @@ impl ActiveDelivery {
             Some(Ending::Retry(delay)) => self.settle(Outcome::Retried, |it| it.retry(delay)),
             Some(Ending::Release) => drop(self),
             Some(Ending::DeadLetter(error)) => {
+                if runner.settings.dates_dead_letters {
+                    let now = runner.clock.timestamp().timestamp_millis();
+                    Arc::make_mut(&mut envelope).message.headers.set(headers::READY_AT, now);
+                }
                 let may_reject = runner.settings.has_dead_letter_route && stored.is_none();
                 // Boxed, because this future is part of that of each delivery.
                 Box::pin(self.dead_letter((&envelope, &info), &error, may_reject, (scope, slot)))

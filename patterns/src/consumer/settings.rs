@@ -47,6 +47,8 @@ pub(crate) struct Settings {
     pub(crate) has_standby: bool,
     /// Whether the broker deletes an adopted queue that has no consumer.
     pub(crate) is_temporary: bool,
+    /// Whether tasks expire by their dates. A dead letter then needs one that its redrive renews.
+    pub(crate) dates_dead_letters: bool,
 }
 
 impl Default for Settings {
@@ -70,6 +72,7 @@ impl Default for Settings {
             dropping_limit: None,
             has_standby: false,
             is_temporary: false,
+            dates_dead_letters: false,
         }
     }
 }

@@ -15,7 +15,7 @@ use super::{
     scan::{Letter, Scan},
     stored_task,
 };
-use crate::work_queue::expiry::set_ready_at;
+use crate::{error::codes, message::headers};
 
 const MAX_UNCONFIRMED: usize = 64;
 
@@ -277,10 +277,14 @@ impl<'a> Redrive<'a> {
         let (mut message, capabilities) =
             (dead.original(), self.dead_letters.transport.capabilities());
         stored_task::count_redrive(&mut message);
-        // Only tasks are sent straight to a queue with a priority. The time to live of their worker begins again.
-        let is_direct = dead.origin_address().is_some_and(|it| it.exchange_name().is_empty());
-        if is_direct && message.priority.is_some() && message.timestamp.is_some() {
-            set_ready_at(&mut message, self.dead_letters.transport.env().timestamp());
+        // The time to live of a worker begins again. Other messages stay as they were.
+        let has_header = |name| message.headers.get(name).is_some();
+        if has_header(headers::READY_AT)
+            || has_header(headers::STORED)
+            || dead.code() == Some(codes::EXPIRED)
+        {
+            let now = self.dead_letters.transport.env().timestamp();
+            message.headers.set(headers::READY_AT, now.timestamp_millis());
         }
         match dead.origin_address() {
             Some(origin) if to.exchange_name().is_empty() => message.republished_to_queue(

@@ -29,7 +29,7 @@ const MAX_PUBLISHERS: usize = 1_024;
 const DRIFT: u32 = 1_000;
 
 /// Notes when a task is due in its queue, if that is later than its submission.
-pub(crate) fn set_ready_at(task: &mut Message, time: DateTime<Utc>) {
+pub(super) fn set_ready_at(task: &mut Message, time: DateTime<Utc>) {
     task.headers.set(headers::READY_AT, time.timestamp_millis());
 }
 

@@ -79,7 +79,7 @@
 mod batch;
 mod cancellation;
 mod chain;
-pub(crate) mod expiry;
+mod expiry;
 mod handle;
 mod handler;
 mod held_keys;

@@ -419,6 +419,7 @@ impl Worker {
         // A decoder may delay a task by a time that only it can read.
         let unenforced_ttl =
             own_ttl.filter(|_| broker_ttl != own_ttl && !self.decoding.has_decoder());
+        self.settings.dates_dead_letters = unenforced_ttl.is_some();
         let expiry = Expiry::new(own_ttl.into_iter().chain(broker_ttl).min(), capabilities)
             .enforcing(unenforced_ttl);
         let control = cancellation::topology(naming, &self.queue, &id);

@@ -127,7 +127,7 @@ async fn waits_for_its_time_on_all_brokers(_: &World) {
             async move { if is_first { Err(HandlerError::postpone(600 * SECOND)) } else { Ok(()) } }
         });
         let _running = worker.start(&transport).await.unwrap();
-        let options = SubmitOptions::default().with_ttl(60 * SECOND);
+        let options = SubmitOptions::default().with_ttl(660 * SECOND);
         world.work_queue(&transport).await.submit_with(&Job { number: 1 }, options).await.unwrap();
         world.submit(&transport, [2]).await;
         sleep(HOUR).await;
@@ -173,7 +173,7 @@ async fn is_no_failure_for_middleware_keys_and_handles(world: &World) {
         async move { if is_first { Err(HandlerError::postpone(HOUR)) } else { Ok(job.number) } }
     });
     let _running = worker.start(&transport).await.unwrap();
-    let options = SubmitOptions::default().unique("key").with_ttl(SECOND);
+    let options = SubmitOptions::default().unique("key");
     let queue = world.work_queue(&transport).await;
     let handle = queue.submit_for_result(&Job { number: 7 }, options).await.unwrap();
     sleep(HOUR - SECOND).await;

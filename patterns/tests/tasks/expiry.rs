@@ -29,6 +29,7 @@ tests! {
         a_task_expires_in_the_outbox,
         a_postponed_or_retried_task_expires,
         the_time_of_a_worker_applies_to_an_older_queue,
+        a_redrive_renews_the_time_of_a_worker,
         a_task_expires_while_it_waits_for_a_handler;
 }
 
@@ -214,6 +215,19 @@ async fn the_time_of_a_worker_applies_to_an_older_queue(world: &World) {
     let _report =
         letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await.unwrap();
     assert_eq!(gate.wait_for(2).await, [2, 1]);
+}
+
+async fn a_redrive_renews_the_time_of_a_worker(world: &World) {
+    let transport = world.transport().await;
+    world.submit(&transport, [1]).await;
+    let worker =
+        world.worker().ttl(10 * SECOND).on(|_: Job, _| async { Err(HandlerError::invalid("no")) });
+    let _running = worker.start(&transport).await.unwrap();
+    sleep(60 * SECOND).await;
+    let letters = world.dead_letters(&transport, &world.job_queue());
+    let report = letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
+    assert_eq!(report.unwrap().done, 1);
+    assert_eq!(wait_for_dead_letters(&letters, 1).await[0].error(), Some("no"));
 }
 
 async fn a_longer_time_than_that_of_the_queue_is_refused(world: &World) {

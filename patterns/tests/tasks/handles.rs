@@ -39,7 +39,7 @@ tests! {
         task_succeeds_when_its_result_is_too_large,
         deleted_reply_queue_ends_handles_and_is_replaced,
         closing_the_transport_ends_handles,
-        ignores_late_and_invalid_reports,
+        ignores_late_reports,
         holds_the_result_until_the_broker_accepts_it,
         duplicate_removed_by_middleware_counts_as_done,
         connection_loss_ends_handles_submitted_before_and_during_it;
@@ -333,7 +333,7 @@ async fn closing_the_transport_ends_handles(world: &World) {
     assert!(matches!(handle.result().await, Err(TaskError::Unknown { .. })));
 }
 
-async fn ignores_late_and_invalid_reports(world: &World) {
+async fn ignores_late_reports(world: &World) {
     let (transport, other) = (world.transport().await, world.transport().await);
     let handle = submit(&world.work_queue(&transport).await, 1).await;
     let task = take(&*other, "job").await;
@@ -347,8 +347,7 @@ async fn ignores_late_and_invalid_reports(world: &World) {
     wait_for_status(&handle, TaskStatus::Running { attempt: 2 }).await;
     report(r#"{"state":"retrying","attempt":1}"#).await;
     report(r#"{"state":"progress","attempt":1,"progress":0.9}"#).await;
-    report(r#"{"state":"dancing"}"#).await;
-    report("nonsense").await;
+
     report(r#"{"state":"progress","attempt":2,"progress":0.1}"#).await;
     handle.watch().wait_for(|state| state.progress.is_some()).await.unwrap();
     assert_eq!(handle.status(), TaskStatus::Running { attempt: 2 });

@@ -141,10 +141,10 @@ async fn discards_matching_messages(world: &World) {
 async fn the_window_limits_only_a_peek(world: &World) {
     let transport = world.transport().await;
     let dead_letters = add_dead_letters(world, &transport, 10).await.with_window(3);
+    assert_eq!(ids(&dead_letters.peek(10).await.unwrap()), [0, 1, 2]);
     let last = DeadLetterFilter::all().message_id("9");
     let report = dead_letters.discard(&last).await.unwrap();
     assert_eq!((report.done, report.skipped, report.unseen), (1, 9, 0));
-    assert_eq!(ids(&dead_letters.peek(10).await.unwrap()), [0, 1, 2]);
     let report = dead_letters.redrive(&DeadLetterFilter::all(), RedriveOptions::default()).await;
     assert_eq!(report.unwrap().done, 9);
     let redriven = take_many(&*transport, &world.job_queue(), 9).await;

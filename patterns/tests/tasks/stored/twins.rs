@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use postrider_core::{Binding, Exchange, Queue, Topology};
 use postrider_patterns::{
     HandlerError, MessageId, Running, StoredStatus, SubmitOptions, TaskStatus, WorkQueue, codes,
 };
@@ -191,6 +192,14 @@ async fn a_submission_joins_no_task_that_the_broker_has_dead_lettered(world: &Wo
 async fn a_client_submits_the_key_of_a_cancelled_or_expired_task(world: &World) {
     let setup = Setup::new(world).await;
     let submit = async |options| setup.queue.submit_tracked(&Job { number: 1 }, options).await;
+    // The queue of a worker that receives cancellations, but takes no task.
+    let control =
+        Topology::new().exchange(Exchange::fanout("job.control")).queue(Queue::classic("paused"));
+    setup
+        .transport
+        .declare(&control.bind(Binding::queue("job.control", "paused", "")))
+        .await
+        .unwrap();
     let cancelled = submit(unstored()).await.unwrap();
     cancelled.cancel().await.unwrap();
     let expired = submit(unstored().with_ttl(SECOND)).await.unwrap();
