@@ -15,6 +15,7 @@ use super::{
     scan::{Letter, Scan},
     stored_task,
 };
+use crate::{error::codes, message::headers};
 
 const MAX_UNCONFIRMED: usize = 64;
 
@@ -142,7 +143,7 @@ impl<'a> Redrive<'a> {
         let pace = |rate| Pace { next, interval: Duration::from_secs(1) / rate };
         Ok(Self {
             dead_letters,
-            scan: Scan::start(dead_letters).await?,
+            scan: Scan::whole_queue(dead_letters).await?,
             unconfirmed: VecDeque::new(),
             publisher,
             pace: options.per_second.map(pace),
@@ -276,6 +277,15 @@ impl<'a> Redrive<'a> {
         let (mut message, capabilities) =
             (dead.original(), self.dead_letters.transport.capabilities());
         stored_task::count_redrive(&mut message);
+        // The time to live of a worker begins again. Other messages stay as they were.
+        let has_header = |name| message.headers.get(name).is_some();
+        if has_header(headers::READY_AT)
+            || has_header(headers::STORED)
+            || dead.code() == Some(codes::EXPIRED)
+        {
+            let now = self.dead_letters.transport.env().timestamp();
+            message.headers.set(headers::READY_AT, now.timestamp_millis());
+        }
         match dead.origin_address() {
             Some(origin) if to.exchange_name().is_empty() => message.republished_to_queue(
                 to.routing_key(),

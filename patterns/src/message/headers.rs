@@ -38,9 +38,12 @@ pub(crate) const VISITS: &str = "postrider-visits";
 pub const EXPIRES_AT: &str = "postrider-expires-at";
 /// In a task with a time to live: an ID of its publisher, and when that has sent it by its monotonic clock.
 pub(crate) const SENT: &str = "postrider-sent";
-/// In a unique task that a submitter without a store has sent straight to its queue. Consumers remove it, so no copy has it.
+/// When a task was due in its queue, if that is later than its timestamp. In milliseconds since 1970.
+pub(crate) const READY_AT: &str = "postrider-ready-at";
+/// In a unique task that a submitter without a store has sent straight to its queue: its delay in milliseconds. Consumers remove
+/// it, so no copy has it.
 pub(crate) const OWN_CLOCK: &str = "postrider-own-clock";
-/// As [`EXPIRES_AT`], for the copy of a task that has not started. A copy has no time to live. Consumers remove it.
+/// As [`EXPIRES_AT`], for the copy of a task. A copy has no time to live. Consumers remove it.
 pub const START_BY: &str = "postrider-start-by";
 /// The host on which a dead letter failed last.
 pub const HOST: &str = "postrider-host";
@@ -74,6 +77,8 @@ pub const INSTANCE: &str = "postrider-instance";
 
 /// The key of a unique task.
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
+/// In a task that was submitted by one with its unique key: its depth in that chain, `:`, and the ID of the first task.
+pub(crate) const UNIQUE_CHAIN: &str = "postrider-unique-chain";
 /// In a kept command: the aggregate that it changes.
 pub const AGGREGATE_ID: &str = "postrider-aggregate-id";
 /// In a kept command that keeps its order: a hash of its entity.

@@ -4,14 +4,14 @@ use postrider_core::{Env, Envelope, Error, ErrorKind, Publisher, Result, Transpo
 use serde::Serialize;
 
 use super::{
-    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, stored, topology::KnownQueues,
-    tracker::Tracker, wire,
+    DEFAULT_PRIORITY, SubmitOptions, Task, TaskKey, Tasks, chain, expiry::set_ready_at, stored,
+    topology::KnownQueues, tracker::Tracker, wire,
 };
 use crate::{
     codec::{Codec, Limits},
     error::PublishError,
     io::{Need, OutboxOnly, SentRoutes, TtlPublisher, naming_transport, to_outbox},
-    message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
+    message::{MessageId, Naming, RouteKind, headers, random_id},
     middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
     store::{Changes, Store, Tenant, with_clock_of},
     telemetry, version,
@@ -30,6 +30,7 @@ pub struct WorkQueue {
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) transport: Arc<dyn Transport>,
+    options: WorkQueueBuilder,
     /// That of the store, if it has one.
     pub(super) clock: Env,
     pub(super) publisher: InstrumentedPublisher,
@@ -66,6 +67,12 @@ impl WorkQueue {
             middleware: Vec::new(),
             store: None,
         }
+    }
+
+    /// Returns a builder with the options of this work queue. For the crate `postrider`.
+    #[doc(hidden)]
+    pub fn to_builder(&self) -> WorkQueueBuilder {
+        self.inner.options.clone()
     }
 
     /// Declares a queue as its first task would.
@@ -358,17 +365,19 @@ impl Inner {
             message.headers.set(headers::EXPIRES_AT, end.timestamp_millis());
             message.ttl = Some(ttl);
         }
+        if !delay.is_zero() {
+            set_ready_at(&mut message, env.timestamp_after(delay));
+        }
         if let Some(key) = &options.unique {
             message.headers.set(headers::UNIQUE_KEY, key.to_string());
-            if self.stored.is_none() && delay.is_zero() {
-                message.headers.set(headers::OWN_CLOCK, 1);
+            chain::continue_with(&mut message, options.cause.as_ref());
+            if self.stored.is_none() {
+                let millis = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
+                message.headers.set(headers::OWN_CLOCK, millis);
             }
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
-            // Workers without a store report there.
-            let has_status_queue = Need::TASK_NOTICES.is_met(self.transport.capabilities());
-            message.reply_to = has_status_queue.then(|| status_queue(address.routing_key()).into());
         }
         match &options.cause {
             Some(context) => context.mark_caused(&mut message),
@@ -452,6 +461,7 @@ impl WorkQueueBuilder {
             InstrumentedPublisher::new(publisher, &*self.transport, Verdict::into_result);
         WorkQueue {
             inner: Arc::new(Inner {
+                options: self.clone(),
                 clock,
                 has_middleware: self.has_middleware(),
                 tenant: Tenant::of(&self.transport),

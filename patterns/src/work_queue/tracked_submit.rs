@@ -4,17 +4,24 @@ use postrider_core::{ErrorKind, Result, Verdict};
 
 use super::{
     SubmitOptions, Task, TaskHandle, TaskKey, TaskWithResult, WorkQueue, cancellation,
+    chain::Link,
     queue::Inner,
-    tracker::{Entry, Tracker},
+    tracker::{Entry, Tracker, Urgency},
 };
 use crate::{
     error::PublishError,
     io::{Need, declare},
-    message::MessageId,
+    message::{MessageId, derived_id},
 };
 
 /// For late reports after the time to live of a task.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Where a cancellation has arrived.
+pub(super) struct Reach {
+    pub(super) is_stored: bool,
+    pub(super) has_worker: bool,
+}
 
 impl WorkQueue {
     /// Returns a handle that reports the status of the task. Otherwise like [`submit_with`](Self::submit_with).
@@ -67,9 +74,15 @@ impl WorkQueue {
         let (id, mut envelope) = inner.envelope(task, &options)?;
         let tracker = inner.tracker().await?;
         let exchange = inner.naming.task_exchange(T::QUEUE);
-        let key = options.unique.as_deref();
+        let key = options.unique.as_deref().map(|key| {
+            let link = Link::of_successor(&envelope.message).map(|it| it.to_string());
+            let parts = [T::QUEUE, options.first_name.unwrap_or(T::TYPE), key];
+            derived_id(parts.into_iter().chain(link.as_deref()).map(str::as_bytes))
+        });
         let now = inner.transport.env().now();
-        let tracked = tracker.track(id.as_str(), T::QUEUE, key, exchange, now)?;
+        let due = inner.transport.env().deadline(envelope.delay);
+        let urgency = Urgency { priority: envelope.message.priority, due };
+        let tracked = tracker.track(id.as_str(), key, urgency, exchange, now)?;
         let Some(tracked) = tracked else {
             return Ok(TaskHandle::duplicate(id, self.clone(), inner.limits));
         };
@@ -101,17 +114,17 @@ impl WorkQueue {
     ///
     /// Errors of declaring the exchange of the workers and publishing to it, and those of the store.
     pub async fn cancel<T: Task>(&self, id: &MessageId) -> Result<bool> {
-        self.send_cancellation(&self.inner.naming.task_exchange(T::QUEUE), id).await
+        Ok(self.send_cancellation(&self.inner.naming.task_exchange(T::QUEUE), id).await?.has_worker)
     }
 
-    pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<bool> {
+    pub(super) async fn send_cancellation(&self, exchange: &str, id: &MessageId) -> Result<Reach> {
         let Inner { transport, publisher, stored, .. } = &*self.inner;
         let recorded = match stored {
-            Some(tasks) => tasks.cancel(id).await.map(drop),
-            None => Ok(()),
+            Some(tasks) => tasks.cancel(id).await.map(|_| true),
+            None => Ok(false),
         };
         let recorded = recorded.or_else(|error| match error.kind() {
-            ErrorKind::NotFound => Ok(()),
+            ErrorKind::NotFound => Ok(false),
             _ => Err(error),
         });
         Need::CANCELLING.check(&**transport)?;
@@ -125,7 +138,7 @@ impl WorkQueue {
                 _ => Ok(false),
             },
         };
-        recorded.and(has_worker)
+        Ok(Reach { is_stored: recorded?, has_worker: has_worker? })
     }
 }
 

@@ -20,10 +20,12 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::DropGuard;
+use uuid::Uuid;
 
 use super::{
     TaskState, TaskStatus, cancellation,
     report::{self, REPORT, ReceivedReport},
+    unique::SAME_TIME,
 };
 use crate::{
     background::{self, spawn_boxed},
@@ -77,6 +79,14 @@ impl Entry {
         !self.is_cancelled.swap(true, Ordering::Relaxed)
     }
 
+    pub(super) fn withdraw_cancellation(&self) {
+        self.is_cancelled.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
     /// Does nothing if the current status is final.
     fn set(&self, status: TaskStatus) {
         self.state.send_if_modified(|state| {
@@ -112,7 +122,7 @@ impl Entry {
         }
     }
 
-    /// A postponed task is queued, too, but has no time to live any more.
+    /// A postponed task is queued, too, but its worker reports if it expires.
     pub(super) fn was_never_started(&self) -> bool {
         self.state.borrow().status == TaskStatus::Queued
             && self.attempt.load(Ordering::Relaxed) == 0
@@ -124,11 +134,9 @@ impl Entry {
 
     /// Whether the task can stand for a duplicate. A cancellation or an expiry reaches the status much later.
     fn may_succeed(&self, now: Instant) -> bool {
-        let has_expired =
-            self.expires.get().is_some_and(|it| *it <= now) && self.was_never_started();
-        !has_expired
-            && !self.is_cancelled.load(Ordering::Relaxed)
-            && !self.state.borrow().status.is_final()
+        let has_expired = self.expires.get().is_some_and(|it| *it <= now)
+            && !matches!(self.state.borrow().status, TaskStatus::Running { .. });
+        !has_expired && !self.is_cancelled() && !self.state.borrow().status.is_final()
     }
 
     pub(super) fn expire_after(
@@ -151,6 +159,19 @@ impl Entry {
     }
 }
 
+/// How soon a task is meant to run.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Urgency {
+    pub(super) priority: Option<u8>,
+    pub(super) due: Instant,
+}
+
+impl Urgency {
+    fn exceeds(self, other: Self) -> bool {
+        self.priority > other.priority || self.due + SAME_TIME < other.due
+    }
+}
+
 #[derive(Debug)]
 struct Table {
     max: usize,
@@ -160,8 +181,8 @@ struct Table {
 #[derive(Debug, Default)]
 struct Entries {
     by_id: BTreeMap<String, Arc<Entry>>,
-    /// The ID of the last task for each queue and unique key.
-    by_key: BTreeMap<(String, String), String>,
+    /// The last task for each unique key.
+    by_key: BTreeMap<Uuid, (String, Urgency)>,
     closed: bool,
 }
 
@@ -215,12 +236,12 @@ impl Tracker {
         self.table.state().closed
     }
 
-    /// Returns `None` if a task that may still succeed has the same unique key.
+    /// Returns `None` if a task that may still succeed has the same unique key, and is as urgent.
     pub(super) fn track(
         &self,
         id: &str,
-        queue: &str,
-        key: Option<&str>,
+        key: Option<Uuid>,
+        urgency: Urgency,
         exchange: String,
         now: Instant,
     ) -> Result<Option<TrackedTask>> {
@@ -229,9 +250,9 @@ impl Tracker {
             let why = "the reply queue was deleted; submit the task again";
             return Err(Error::new(ErrorKind::Unavailable, "submit", why));
         }
-        let key = key.map(|key| (queue.to_owned(), key.to_owned()));
         if let Some(key) = &key
-            && let Some(other) = entries.by_key.get(key)
+            && let Some((other, its_urgency)) = entries.by_key.get(key)
+            && !urgency.exceeds(*its_urgency)
             && let Some(other) = entries.by_id.get(other)
             && other.may_succeed(now)
         {
@@ -244,8 +265,8 @@ impl Tracker {
         }
         let entry = Arc::new(Entry::new(exchange, TaskStatus::Queued));
         entries.by_id.insert(id.to_owned(), Arc::clone(&entry));
-        if let Some(key) = &key {
-            entries.by_key.insert(key.clone(), id.to_owned());
+        if let Some(key) = key {
+            entries.by_key.insert(key, (id.to_owned(), urgency));
         }
         Ok(Some(TrackedTask { table: Arc::clone(&self.table), id: id.to_owned(), key, entry }))
     }
@@ -255,7 +276,7 @@ impl Tracker {
 pub(super) struct TrackedTask {
     table: Arc<Table>,
     id: String,
-    key: Option<(String, String)>,
+    key: Option<Uuid>,
     pub(super) entry: Arc<Entry>,
 }
 
@@ -264,7 +285,7 @@ impl Drop for TrackedTask {
         let mut entries = self.table.state();
         entries.by_id.remove(&self.id);
         if let Some(key) = &self.key
-            && entries.by_key.get(key) == Some(&self.id)
+            && entries.by_key.get(key).is_some_and(|(id, _)| *id == self.id)
         {
             entries.by_key.remove(key);
         }
@@ -332,7 +353,7 @@ fn receive(
                 matches!(received, ReceivedReport::Status(_, TaskStatus::Running { .. }));
             entry.update(received, envelope);
             // The worker may have started after the cancellation was sent.
-            if is_start && entry.is_cancelled.load(Ordering::Relaxed) {
+            if is_start && entry.is_cancelled() {
                 let cancel = cancellation::cancel(entry.exchange.clone(), id.to_owned());
                 let publisher = Arc::clone(publisher);
                 spawn_boxed(async move {
@@ -342,8 +363,8 @@ fn receive(
                 });
             }
         }
-        Err(error) => {
-            tracing::warn!(error = %Escaped(&error), task = id, "cannot decode a task report");
-        }
+        // It may have been the final one.
+        Err(error) => entry
+            .set(TaskStatus::Unknown(format!("a report of its worker cannot be decoded: {error}"))),
     }
 }

@@ -1,8 +1,4 @@
-use std::{
-    fmt,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use postrider_core::{
     Address, Capabilities, ConsumerOptions, Error, ErrorKind, PublisherOptions, Result, Topology,
@@ -19,10 +15,10 @@ use super::{
     held_keys::HeldKeys,
     limit::{self, Limit, Limited, Limiter, Rules},
     processor::TaskProcessor,
+    queue_watch::QueueWatch,
     reporter::Reports,
-    stored::{self, DEFAULT_MAX_RESULT_BYTES, Recorder},
+    stored::{self, Recorder},
     topology::{QueueLimits, task_topology},
-    unique::QueueWatch,
 };
 use crate::{
     background::spawn_boxed,
@@ -78,7 +74,7 @@ impl Worker {
             handlers: HandlerTable::new(),
             store: None,
             is_store_default: false,
-            max_result_bytes: DEFAULT_MAX_RESULT_BYTES,
+            max_result_bytes: usize::MAX,
             batching: Batching::default(),
             decoding: Decoding::default(),
             shares_queue: false,
@@ -102,7 +98,7 @@ impl Worker {
     /// [`TaskHandle`](super::TaskHandle).
     ///
     /// If the result cannot be sent, the task counts as completed, but the handle reports the code
-    /// [`RESULT_UNSENDABLE`](crate::codes::RESULT_UNSENDABLE).
+    /// [`RESULT_UNSENDABLE`](crate::codes::RESULT_UNSENDABLE). A stored task fails if its result cannot be stored.
     pub fn on_result<T, F, Fut>(self, handler: F) -> Self
     where
         T: TaskWithResult,
@@ -269,8 +265,10 @@ impl Worker {
 
     /// Sets the time after which waiting tasks are dead-lettered, in whole milliseconds. It applies once to the wait in the
     /// queue, and once to the wait in a worker. A shorter [time to live of a
-    /// task](crate::SubmitOptions::ttl) takes precedence. Default: none. An existing queue keeps its own, with a warning, so
-    /// start a worker before the first submission, which would create the queue without it.
+    /// task](crate::SubmitOptions::ttl) takes precedence. Default: none.
+    ///
+    /// If the queue exists with a longer time or none, the worker expires tasks by their timestamps when their turn comes. If it
+    /// exists with a shorter one, the start fails with [`ErrorKind::Mismatch`].
     pub fn ttl(mut self, time: Duration) -> Self {
         self.queue_limits.ttl = Some(time);
         self
@@ -279,7 +277,7 @@ impl Worker {
     /// Sets the store for the keys of [unique tasks](crate::SubmitOptions::unique()). Default: the
     /// [store](Self::store) of the worker, or else an [`InMemoryIdempotencyStore`] that other workers do not share.
     ///
-    /// While the store is unavailable, unique tasks wait without using up their retries.
+    /// While the store is unavailable, unique tasks wait without using up their retries. Any other error fails the attempt.
     pub fn idempotency_store(mut self, store: Arc<dyn IdempotencyStore>) -> Self {
         self.idempotency_store = Some(store);
         self
@@ -291,31 +289,18 @@ impl Worker {
     ///
     /// While the store is unavailable, stored tasks wait without using up their retries.
     ///
-    /// A worker without a store can still receive a stored task if only the submitter asks for storing. These limits then apply:
-    ///
-    /// - `Postrider::cancel` does not reach the worker. If the worker completes a cancelled task, the task is done.
-    ///   [`WorkQueue::cancel`](crate::WorkQueue::cancel) does reach a running worker.
-    /// - If the broker redelivers a finished task, the worker runs it again.
-    /// - Handlers cannot commit changes with their result.
-    /// - Checkpoints are refused, progress is not stored, and results are limited to 256 KiB.
-    /// - If the task also has a [`TaskHandle`](super::TaskHandle), the worker reports only to the handle. The stored status stays
-    ///   `Queued`.
-    ///
-    /// If a task is lost while it waits for a retry of such a worker, Postrider notices that only if a schedule, a duplicate or
-    /// `wait` depends on the task. Five minutes after the failure, the task then fails with the code
-    /// [`MESSAGE_LOST`](crate::codes::MESSAGE_LOST). If its queue has delayed messages, or is on RabbitMQ, Postrider reports a
-    /// problem instead.
+    /// A worker without a store never runs a stored task. The task [waits](Self::wait_for_handler) for another worker, as if its
+    /// type had no handler.
     pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
         (self.store, self.is_store_default) = (Some(Arc::clone(store)), false);
         self
     }
 
-    /// Sets the maximum size of the encoded result of a [stored](crate::SubmitOptions::stored) task. Default: 256 KiB.
+    /// Lowers the maximum size of the encoded result of a [stored](crate::SubmitOptions::stored) task. Default: that of a
+    /// [message](Defaults::limits).
     ///
-    /// A task with a larger result is done, but has an error with the code
-    /// [`RESULT_TOO_LARGE`](crate::codes::RESULT_TOO_LARGE) instead.
-    ///
-    /// If the handler passes such a result to `commit_reply`, nothing is committed and the task fails.
+    /// A task with a larger result fails with the code [`RESULT_TOO_LARGE`](crate::codes::RESULT_TOO_LARGE). If the handler passes
+    /// such a result to `commit_reply`, nothing is committed.
     pub fn max_result_bytes(mut self, bytes: usize) -> Self {
         self.max_result_bytes = bytes;
         self
@@ -422,7 +407,8 @@ impl Worker {
     ///   range.
     /// - [`ErrorKind::Unsupported`] if the transport lacks a capability, or does not support the retry policy or the
     ///   consumer timeout.
-    /// - [`ErrorKind::Mismatch`] if the queue exists as a stream. Other existing queues are adopted.
+    /// - [`ErrorKind::Mismatch`] if the queue exists as a stream, or with a shorter [time to live](Self::ttl).
+    /// Other existing queues are adopted.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let capabilities = transport.capabilities();
@@ -434,11 +420,17 @@ impl Worker {
         let tasks = task_topology(naming, &queue, self.queue_limits);
         let declared = declare(&**transport, naming, &tasks).await?;
         self.settings = self.settings.on_queue((&declared, &queue), &self.retry, capabilities);
-        // An existing queue keeps its own.
-        let queue_ttl = match declared.foreign_queue(&queue) {
-            Some(existing) => existing.found().map_or(self.queue_limits.ttl, |it| it.message_ttl),
-            None => self.queue_limits.ttl,
+        let own_ttl = self.queue_limits.ttl;
+        let broker_ttl = match declared.foreign_queue(&queue) {
+            Some(existing) => existing.found().and_then(|it| it.message_ttl),
+            None => own_ttl.filter(|_| capabilities.topology),
         };
+        // A decoder may delay a task by a time that only it can read.
+        let unenforced_ttl =
+            own_ttl.filter(|_| broker_ttl != own_ttl && !self.decoding.has_decoder());
+        self.settings.dates_dead_letters = unenforced_ttl.is_some();
+        let expiry = Expiry::new(own_ttl.into_iter().chain(broker_ttl).min(), capabilities)
+            .enforcing(unenforced_ttl);
         let control = cancellation::topology(naming, &self.queue, &id);
         let control = Defaults::instance_queue(
             transport,
@@ -462,8 +454,10 @@ impl Worker {
         self.state_demand(&counters, &defaults);
         let recorder = match &self.store {
             Some(store) => {
-                let (load, max_bytes) =
-                    ((&counters, self.settings.capacity()), self.max_result_bytes);
+                let (load, max_bytes) = (
+                    (&counters, self.settings.capacity()),
+                    self.max_result_bytes.min(limits.max_body_bytes),
+                );
                 Some(
                     Recorder::start(transport, store, &queue, &cancelled_tasks, load, max_bytes)
                         .await?,
@@ -507,10 +501,11 @@ impl Worker {
         });
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {
+            queue: self.queue.clone(),
             handlers: self.handlers,
             decoding: self.decoding,
             shares_queue: self.shares_queue,
-            expiry: Expiry::new(queue_ttl, transport.capabilities()),
+            expiry,
             limits: *limits,
             middleware,
             handler_runner: HandlerRunner::new(
@@ -529,7 +524,7 @@ impl Worker {
             idempotency_store,
             held_keys: HeldKeys::default(),
             queue_watch: QueueWatch::new(transport),
-            lacks_store: Once::new(),
+
             _listening: ended.drop_guard(),
         };
         let limiter = limiting.as_ref().map(|(limiter, _)| Arc::clone(limiter));

@@ -26,6 +26,7 @@ use crate::{
         Changes, Expected, ItemChange, Lane, Tenant, decode, encode, encode_envelope, is_ahead,
         kinds::{TASK_DISPATCH, TASK_KEY},
     },
+    work_queue::expiry::set_ready_at,
 };
 
 /// The times of [`SubmitOptions::debounce`](crate::SubmitOptions::debounce).
@@ -40,6 +41,7 @@ struct Waiting<'a> {
     id: &'a str,
     version: u64,
     latest: DateTime<Utc>,
+    priority: Option<u8>,
 }
 
 impl Debounce {
@@ -76,17 +78,20 @@ impl Debounce {
     ) -> Result<Option<String>> {
         let (waiting, now) = (waiting(tasks, key).await?, tasks.records().now());
         let mut task = task.clone();
-        let (changes, expected, latest) = if let Some(Waiting { id, version, latest }) = waiting {
-            task = with_id(task, id);
-            task.message.headers.set(headers::DEBOUNCED, key.place(None));
-            (if_replacing, Expected::Version(version), latest)
-        } else {
-            let sequence = Some(key.next_sequence());
-            task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
-            let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
-            (if_new.and(key), Expected::Absent, now + self.max_wait)
-        };
+        let (changes, expected, latest) =
+            if let Some(Waiting { id, version, latest, priority }) = waiting {
+                task = with_id(task, id);
+                task.message.priority = task.message.priority.max(priority);
+                task.message.headers.set(headers::DEBOUNCED, key.place(None));
+                (if_replacing, Expected::Version(version), latest)
+            } else {
+                let sequence = Some(key.next_sequence());
+                task.message.headers.set(headers::DEBOUNCED, key.place(sequence));
+                let key = key.take(Submission(&task).id(), self.max_wait, sequence)?;
+                (if_new.and(key), Expected::Absent, now + self.max_wait)
+            };
         let (id, due) = (Submission(&task).id().to_owned(), latest.min(now + self.quiet));
+        set_ready_at(&mut task.message, due);
         let envelopes = vec![encode_envelope(&task)?.into()];
         let data = encode(&Messages { time: now, envelopes, latest: Some(latest) })?;
         let copy = ItemChange::put(TASK_DISPATCH, &*id, data).expect(expected);
@@ -100,9 +105,16 @@ async fn waiting<'a>(tasks: &Tasks, key: &'a SubmissionKey<'_>) -> Result<Option
     let Some(id) = key.holder() else { return Ok(None) };
     let item = tasks.records().store.item(TASK_DISPATCH, id).await?;
     let Some(item) = item.filter(|item| item.owner.is_none()) else { return Ok(None) };
-    let (Messages { time, latest, .. }, now) = (decode(&item.data)?, tasks.records().now());
+    let messages: Messages = decode(&item.data)?;
+    let priority = messages.decode_envelopes()?.first().and_then(|it| it.message.priority);
+    let (Messages { time, latest, .. }, now) = (messages, tasks.records().now());
     let corrected = |latest| if is_ahead(time, now) { now + (latest - time) } else { latest };
-    Ok(latest.map(|latest| Waiting { id, version: item.version, latest: corrected(latest) }))
+    Ok(latest.map(|latest| Waiting {
+        id,
+        version: item.version,
+        latest: corrected(latest),
+        priority,
+    }))
 }
 
 /// Records that a task starts, if it is debounced. It is skipped if a later one with its key has started.

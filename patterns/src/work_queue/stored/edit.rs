@@ -16,9 +16,10 @@ use crate::{
     message::headers,
     store::{decode_envelope, encode_envelope},
     version,
+    work_queue::expiry::set_ready_at,
 };
 
-/// As for a result. Lists read whole records.
+/// Lists read whole records.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 256 * 1024;
 
 /// A change of a task. A field that is `None` changes nothing.
@@ -94,7 +95,7 @@ impl Record {
         if edit.run_at.is_some_and(|time| self.expected_at.is_none_or(|it| time.max(now) < it)) {
             return refuse(
                 "the task cannot run earlier, because the store has no copy of its message. Its body exceeds 256 KiB, it \
-                 waits for the end of an outage, or it was delayed without a copy, as by a worker without the store",
+                 waits for the end of an outage, or it was delayed without a copy",
             );
         }
         let earlier = self.edit.clone().unwrap_or_default();
@@ -124,6 +125,7 @@ impl Record {
         // The time keeps it rising after a restore, and for a stored record that lacks the field.
         let generation = now.timestamp_millis().unsigned_abs().max(self.generation + 1);
         marks::set_generation(message, generation);
+        set_ready_at(message, now + task.delay);
         for name in
             [headers::POSTPONED_UNTIL, headers::DELAYED_UNTIL, headers::START_BY, headers::SENT]
         {

@@ -53,7 +53,7 @@ pub(super) struct Record {
     /// The envelope of a submission that has joined the waiting task, in case the message was gone before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) spare: Option<Bytes>,
-    /// Set while a worker with a store runs the task.
+    /// Set while a worker runs the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) holder: Option<Holder>,
     /// Whether a cancellation waits for its worker: to end the handler, or to drop the message.
@@ -125,8 +125,7 @@ impl Output {
     ) -> Result<Self, HandlerError> {
         if body.len() > max_bytes {
             let why = format!(
-                "the result has {} bytes, and at most {max_bytes} are stored; return a reference to the data, or \
-                 raise Worker::max_result_bytes",
+                "the result has {} bytes, and at most {max_bytes} are stored (see Worker::max_result_bytes); return a reference to the data",
                 body.len()
             );
             return Err(HandlerError::invalid(why).with_code(codes::RESULT_TOO_LARGE));
