@@ -31,6 +31,7 @@ mod encoding;
 mod error;
 pub(crate) mod exact;
 pub(crate) mod field_error;
+mod fingerprint;
 mod finite;
 mod foreign;
 pub(crate) mod json_text;
@@ -70,6 +71,7 @@ pub(crate) use self::{
     body::{Body, Enclosed},
     checked::{to_json_value, to_lossy_json_value},
     field_error::{from_json_slice, from_json_value},
+    fingerprint::fingerprint,
     finite::FiniteJson,
     foreign::decoder_advice,
     layout::Layout,

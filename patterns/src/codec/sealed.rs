@@ -10,7 +10,7 @@ pub(crate) const CONTENT_TYPE: &str = "application/vnd.postrider.sealed";
 pub trait SealedContent<T>: serde::Serialize {}
 
 /// The Base64 of the version and of the subject's hash, which begin a value.
-const SUBJECT_CHARS: usize = 44;
+pub(super) const SUBJECT_CHARS: usize = 44;
 
 /// Returns a copy in which all sealed values of one subject are equal.
 pub(crate) fn subjects_only(value: &Value) -> Value {
