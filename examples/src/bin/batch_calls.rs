@@ -59,7 +59,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let post = broker.connect().await?;
     let mut servers = Vec::new();
     for _ in 0..3 {
-        servers.push(post.service("math").method(square_root).start().await?);
+        // A square root that is computed twice does no harm, so the servers need no store.
+        let math = post.service("math").server("math", postrider::RpcServer::idempotent_in_memory);
+        servers.push(math.method(square_root).start().await?);
     }
     let client = post.rpc_client().await?;
 

@@ -63,7 +63,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let dead_letters = DeadLetters::of(post.transport(), Convert::QUEUE);
     let tasks = [(100, "JPY"), (200, "EUR"), (0, "JPY"), (300, "EUR")];
     let tasks = tasks.map(|(cents, currency)| Convert { cents, currency: currency.into() });
-    post.work_queue().await?.submit_all(&tasks).await?;
+    post.submit_all(&tasks).await?;
     println!("{}", outputs.recv().await.ok_or("the worker ended")?);
     while dead_letters.count().await? < 3 {
         tokio::time::sleep(Duration::from_millis(20)).await;

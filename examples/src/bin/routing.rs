@@ -20,8 +20,8 @@ use postrider::{
     },
     prelude::*,
     routing::{
-        Aggregator, Change, ChangeRules, Completion, Condition, Field, Flow, Inbound, Matching,
-        Route, Router, Rule, Splitter,
+        Aggregator, Change, ChangeRules, Completion, Condition, Field, Flow, InMemoryTables,
+        Inbound, Matching, Route, Router, Rule, Splitter,
     },
 };
 use postrider_examples::{BrokerArgs, input::Input, units::Cents};
@@ -95,6 +95,7 @@ async fn start(transport: &Arc<dyn Transport>) -> postrider::Result<[Flow; 3]> {
         .rule(large_purchases(100))
         .rule(Rule::new("billing", Condition::Always, [Route::queue(BILLING)]))
         .controlled(CONTROL)
+        .store(Arc::new(InMemoryTables::default()))
         .start(transport)
         .await?;
     let splitter = Splitter::list(CUSTOMERS, Field::body("purchases"), Route::queue(PURCHASES))

@@ -71,7 +71,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if let Some(Command::Submit { tasks, millis, crash }) = command {
         let job = |number| Job { number, millis, crash: crash == Some(number) };
         let jobs: Vec<_> = (0..tasks).map(job).collect();
-        post.work_queue().await?.submit_all(&jobs).await?;
+        post.submit_all(&jobs).await?;
         println!("submitted {tasks} tasks");
         post.transport().close(Duration::from_secs(5)).await?;
         return Ok(());

@@ -48,7 +48,7 @@ impl ActiveDelivery {
         carried.early_by.take_if(|_| runner.process.handler_runner().is_none());
         let ending = {
             let mut attempts =
-                Attempts::new((runner, scope), (&envelope, &mut info), carried, stored);
+                Attempts::new((runner, scope), (&mut envelope, &mut info), carried, stored);
             // A single handler also keeps the order of what follows it.
             attempts.slot = (runner.settings.concurrency > 1).then_some(&slot);
             scope.run(pin!(attempts.run())).await

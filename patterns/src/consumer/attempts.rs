@@ -2,11 +2,11 @@
 
 use std::{
     mem,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
-use postrider_core::{DeliveryInfo, Envelope, Escaped};
+use postrider_core::{DeliveryInfo, Envelope, Escaped, HeaderValue};
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep},
@@ -21,7 +21,7 @@ use super::{
     received::Slot,
     store_wait::LastWait,
 };
-use crate::{error::HandlerError, telemetry};
+use crate::{error::HandlerError, message::headers, telemetry};
 
 /// How a delivery is settled.
 #[derive(Debug)]
@@ -37,7 +37,8 @@ pub(crate) enum Ending {
 pub(crate) struct Attempts<'a> {
     runner: &'a Runner,
     scope: &'a Scope,
-    envelope: &'a Arc<Envelope>,
+    /// Receives the progress of failed attempts, so that copies and dead letters have it.
+    envelope: &'a mut Arc<Envelope>,
     info: &'a mut DeliveryInfo,
     rules: QueueRules,
     /// Set if each attempt needs a slot. Otherwise the delivery has one until it is settled.
@@ -59,7 +60,7 @@ impl<'a> Attempts<'a> {
     /// For a message that must keep its place. It has no slot between its attempts.
     pub(crate) fn in_order(
         (runner, scope): (&'a Runner, &'a Scope),
-        (envelope, info): (&'a Arc<Envelope>, &'a mut DeliveryInfo),
+        (envelope, info): (&'a mut Arc<Envelope>, &'a mut DeliveryInfo),
         slots: &'a Semaphore,
         halt: &'a CancellationToken,
     ) -> Self {
@@ -70,7 +71,7 @@ impl<'a> Attempts<'a> {
 
     pub(super) fn new(
         (runner, scope): (&'a Runner, &'a Scope),
-        (envelope, info): (&'a Arc<Envelope>, &'a mut DeliveryInfo),
+        (envelope, info): (&'a mut Arc<Envelope>, &'a mut DeliveryInfo),
         mut carried: Carried,
         stored: Option<&'a FromStore>,
     ) -> Self {
@@ -111,11 +112,11 @@ impl<'a> Attempts<'a> {
     }
 
     async fn until_ending(&mut self) -> Ending {
-        let (runner, scope, envelope) = (self.runner, self.scope, self.envelope);
+        let (runner, scope, envelope) = (self.runner, self.scope, &Arc::clone(self.envelope));
         let last_wait = LastWait::default();
         let (mut handling, mut is_first) = (None, true);
         loop {
-            let mut started = None;
+            let (mut started, mut progress) = (None, None);
             let refusal = mem::take(&mut is_first).then(|| runner.refusal(envelope, self.info));
             let disposition = if let Some(Some(error)) = refusal {
                 runner.process.refuse(envelope, error).await
@@ -137,7 +138,7 @@ impl<'a> Attempts<'a> {
                 let _listed = runner.counters.in_progress.add(envelope, attempt, now);
                 let _working = runner.counters.ledger.handling(envelope, self.info);
                 let received = Received {
-                    envelope,
+                    envelope: self.envelope,
                     info: self.info,
                     abort: &scope.abort,
                     expires: self.carried.expires,
@@ -146,13 +147,18 @@ impl<'a> Attempts<'a> {
                     direct_arrival: self.carried.direct_arrival,
                     last_wait: &last_wait,
                     has_started: AtomicBool::new(false),
+                    progress: OnceLock::new(),
                     slot: self.slot,
                 };
                 let disposition = runner.process.process(&received).await;
                 self.carried.expires =
                     received.expires.filter(|_| !received.has_started.into_inner());
+                progress = received.progress.into_inner();
                 disposition
             };
+            if let Some(progress) = progress {
+                self.keep(progress);
+            }
             runner.counters.ledger.attempted(envelope, self.info, &disposition);
             if self.carried.unhandled_since.is_some()
                 && !matches!(disposition, Disposition::NoHandler(_))
@@ -175,6 +181,18 @@ impl<'a> Attempts<'a> {
             if let Some(ending) = Box::pin(self.carry_out(disposition, started)).await {
                 return ending;
             }
+        }
+    }
+
+    /// A message that returns to its queue keeps its headers, so new progress needs a copy.
+    fn keep(&mut self, progress: String) {
+        let known = self.envelope.message.headers.get(headers::PROGRESS);
+        if known.and_then(HeaderValue::as_text) == Some(progress.as_str()) {
+            return;
+        }
+        Arc::make_mut(self.envelope).message.headers.set(headers::PROGRESS, progress);
+        if self.rules.requeue == Requeue::Counted {
+            self.rules.requeue = Requeue::Copied;
         }
     }
 
@@ -265,7 +283,7 @@ impl<'a> Attempts<'a> {
         let Some(room) = &self.runner.unhandled else { return false };
         self.slot.into_iter().for_each(Slot::free);
         let carried = Carried { failures: self.info.failures, ..self.carried };
-        room.admit(self.runner, (self.envelope, self.info), carried, error).await
+        room.admit(self.runner, (&*self.envelope, self.info), carried, error).await
     }
 
     /// Returns whether the time counts as a wait for another consumer.

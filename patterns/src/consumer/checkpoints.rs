@@ -51,7 +51,12 @@ impl Context {
             HandlerError::invalid(format!("cannot encode the checkpoint: {error}")).into_std()
         })?;
         let Some(run) = self.stored_run()? else { return Ok(()) };
-        self.outside_timeout(run.save_checkpoint(data)).await.map_err(HandlerError::into_std)
+        let is_new = run.checkpoint().as_ref() != Some(&data);
+        self.outside_timeout(run.save_checkpoint(data)).await.map_err(HandlerError::into_std)?;
+        if is_new {
+            self.forget_sends();
+        }
+        Ok(())
     }
 
     /// Returns `None` in a test.

@@ -13,7 +13,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{Format, KeySource, Received, TaskResult, store_wait::Pauses};
+use super::{
+    FailedRequests, Format, KeySource, Received, TaskResult, sends::Sends, store_wait::Pauses,
+};
 use crate::{
     error::HandlerError,
     message::{derived_id, headers, tick_of},
@@ -52,6 +54,7 @@ struct Inner {
     /// Whether the reply to a query comes from a cache.
     is_cached: AtomicBool,
     pauses: Pauses,
+    sends: Sends,
 }
 
 impl Context {
@@ -116,6 +119,7 @@ impl Context {
             entity_versions: AtomicU64::new(0),
             is_cached: AtomicBool::new(false),
             pauses: Pauses::default(),
+            sends: Sends::default(),
         }))
     }
 
@@ -124,8 +128,21 @@ impl Context {
         if let Some(inner) = Arc::get_mut(&mut self.0) {
             inner.expires = received.expires;
             inner.is_suspect = received.stored.is_some_and(|stored| stored.is_suspect);
+            inner.sends = Sends::tracked(None);
         }
         self
+    }
+
+    /// Tracks the sends of a request that has an idempotency key. Has no effect on a clone.
+    pub(crate) fn of_request(mut self, requests: Option<&Arc<FailedRequests>>) -> Self {
+        if let Some((inner, requests)) = Arc::get_mut(&mut self.0).zip(requests) {
+            inner.sends = Sends::tracked(Some(Arc::clone(requests)));
+        }
+        self
+    }
+
+    pub(super) fn sends(&self) -> &Sends {
+        &self.0.sends
     }
 
     /// Call it right before the handler, which middleware and batches can delay.

@@ -120,8 +120,10 @@ impl HandlerRunner {
             }
         };
         timer.end(&result);
+        let progress = context.end_sends(result.as_ref().err());
+        let progress = progress.map(|it| received.progress.get_or_init(|| it).as_str());
         if let (Err(error), Some(task)) = (&result, context.task_result()) {
-            task.run.note_failure(error);
+            task.run.note_failure(error, progress);
         }
         self.judge(received, result, 0)
     }

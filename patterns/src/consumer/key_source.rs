@@ -43,7 +43,8 @@ pub(crate) trait StoredRun: DurableKey {
 
     async fn save_checkpoint(&self, data: Bytes) -> Result<(), HandlerError>;
 
-    fn note_failure(&self, error: &HandlerError);
+    /// `progress` belongs into each message that takes the place of this one.
+    fn note_failure(&self, error: &HandlerError, progress: Option<&str>);
 }
 
 /// Returns the changes that complete a key with an encoded reply, or `None` if another handler has claimed it.

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use postrider_core::{DeliveryInfo, Envelope, Error, ErrorKind, Transport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use super::{Context, Obstacles, Outcome, Received, StoreWait, store_wait::LastWait};
 use crate::{
@@ -51,6 +52,12 @@ pub trait Middleware: fmt::Debug + Send + Sync + 'static {
     fn resource_id(&self) -> Option<usize> {
         None
     }
+
+    /// Whether it uses the store of its service, if that has one.
+    #[doc(hidden)]
+    fn takes_default_store(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -70,6 +77,10 @@ impl<M: Middleware + ?Sized> Middleware for Arc<M> {
     fn resource_id(&self) -> Option<usize> {
         (**self).resource_id()
     }
+
+    fn takes_default_store(&self) -> bool {
+        (**self).takes_default_store()
+    }
 }
 
 type Handler<'a> = BoxFuture<'a, Result<(), HandlerError>>;
@@ -82,6 +93,8 @@ pub struct Next<'a> {
     /// Set for RPC requests.
     request: Option<&'a Context>,
     last_wait: &'a LastWait,
+    /// The keys that outer middleware has claimed, with the addresses of their stores.
+    claimed: Vec<(usize, Uuid)>,
     handler: Handler<'a>,
 }
 
@@ -102,6 +115,13 @@ impl<'a> Next<'a> {
     #[must_use]
     pub const fn is_request(&self) -> bool {
         self.request.is_some()
+    }
+
+    /// Returns false if an outer middleware has claimed the key already, so that this one would wait for it.
+    pub(crate) fn note_claim(&mut self, store: usize, key: Uuid) -> bool {
+        let is_new = !self.claimed.contains(&(store, key));
+        self.claimed.push((store, key));
+        is_new
     }
 
     pub(crate) const fn stack(&self) -> &'a MiddlewareStack {
@@ -192,6 +212,8 @@ impl fmt::Debug for Next<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct MiddlewareStack {
     list: Vec<Arc<dyn Middleware>>,
+    /// That of the service.
+    default_store: Option<Arc<dyn Store>>,
     stopping: CancellationToken,
     tenant: Tenant,
     system: System,
@@ -208,7 +230,16 @@ impl MiddlewareStack {
     /// Returns this stack inside `outer`.
     pub(crate) fn inside(&self, outer: &[Arc<dyn Middleware>]) -> Self {
         let list = outer.iter().chain(&self.list).cloned().collect();
-        Self { list, stopping: self.stopping.clone(), ..Self::default() }
+        let default_store = self.default_store.clone();
+        Self { list, default_store, stopping: self.stopping.clone(), ..Self::default() }
+    }
+
+    pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.default_store.get_or_insert_with(|| Arc::clone(store));
+    }
+
+    pub(crate) const fn default_store(&self) -> Option<&Arc<dyn Store>> {
+        self.default_store.as_ref()
     }
 
     /// Prepares the stack for the messages of a transport.
@@ -250,7 +281,11 @@ impl MiddlewareStack {
 
     /// Returns the stores of this middleware, and of that around it.
     pub(crate) fn stores(&self, outer: &[Arc<dyn Middleware>]) -> Vec<Arc<dyn Store>> {
-        outer.iter().chain(&self.list).filter_map(|it| it.backing_store()).collect()
+        let store_of = |it: &Arc<dyn Middleware>| {
+            it.backing_store()
+                .or_else(|| self.default_store.clone().filter(|_| it.takes_default_store()))
+        };
+        outer.iter().chain(&self.list).filter_map(store_of).collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -274,7 +309,9 @@ impl MiddlewareStack {
         handler: Handler<'_>,
     ) -> Result<(), HandlerError> {
         let (request, last_wait) = (context.reply_format().map(|_| context), received.last_wait);
-        Next { rest: &self.list, stack: self, request, last_wait, handler }.run(context).await
+        Next { rest: &self.list, stack: self, request, last_wait, claimed: Vec::new(), handler }
+            .run(context)
+            .await
     }
 
     /// Cancelled when no more messages are received.

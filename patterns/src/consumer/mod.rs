@@ -32,7 +32,7 @@
 //! | choice | the message | used for |
 //! |---|---|---|
 //! | return | goes back to its queue | a retry that the queue counts; a stop |
-//! | copy | is published again with a delay, and with its counts in headers | a postponement; a long outage; a type without a handler; a retry that the queue cannot count |
+//! | copy | is published again with a delay, and with its counts in headers | a postponement; a long outage; a type without a handler; a retry that the queue cannot count, or that must skip what its handler has sent |
 //! | hold | stays unacknowledged in this process | a short outage; ordered and ephemeral subscriptions; a retry or postponement if its copy is refused |
 //! | dead letter | is published to its dead-letter queue, with its error | the last failure; an expired task |
 //!
@@ -70,6 +70,7 @@ mod attempt_timer;
 mod attempts;
 mod awaited;
 mod batch;
+mod bulk;
 mod carried;
 mod checkpoints;
 mod consume_loop;
@@ -96,12 +97,14 @@ mod pause;
 mod paused;
 mod pings;
 mod process;
+mod progress;
 mod received;
 mod request_queue;
 mod retry;
 mod runner;
 mod running;
 mod scope;
+mod sends;
 mod settings;
 mod state;
 mod store_wait;
@@ -113,6 +116,7 @@ pub(crate) use self::{
     attempts::{Attempts, Ending},
     awaited::Awaited,
     batch::{Batching, Collector, EarlyFlush, EarlyFlushGuard},
+    bulk::Bulk,
     consume_loop::QUIET_TIME,
     context::ProgressCallback,
     counters::{ConsumedQueue, Count, Counters},
@@ -131,11 +135,13 @@ pub(crate) use self::{
     pause::PauseSwitch,
     paused::PausedQueues,
     process::Process,
+    progress::FailedRequests,
     received::{FromStore, Received, without_slot},
     request_queue::{RequestQueue, is_about_queue, request_queue},
     runner::Runner,
     running::{Gauge, LoopControl, State},
     scope::{Scope, Scopes},
+    sends::Outgoing,
     settings::{ConsumerPlan, Settings},
     store_wait::StoreWait,
 };

@@ -2,7 +2,7 @@ use std::{
     any::Any,
     pin::pin,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
@@ -36,6 +36,8 @@ pub(crate) struct Received<'a> {
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
     pub(super) has_started: AtomicBool,
+    /// What a failed attempt leaves for the next one.
+    pub(super) progress: OnceLock<String>,
     pub(super) slot: Option<&'a Slot>,
 }
 

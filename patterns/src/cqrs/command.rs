@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::{
     codec::{Codec, Limits},
-    consumer::Context,
+    consumer::{Context, Outgoing},
     error::{HandlerError, RpcError},
     message::headers,
     rpc::{Bus, CallOptions, CommandBody, Request, RpcClient, RpcServer},
@@ -103,7 +103,11 @@ impl CommandBus {
             timestamp,
             metadata,
         };
-        self.client.call_bus(Bus::Commands, command_type, options, body).await
+        let mut options = options.with_input(command);
+        let outgoing = options.derive_key(&(command_type, aggregate_id, command));
+        let reply = self.client.call_bus(Bus::Commands, command_type, options, body).await?;
+        outgoing.into_iter().for_each(Outgoing::finish);
+        Ok(reply)
     }
 }
 

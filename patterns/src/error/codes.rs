@@ -29,7 +29,7 @@ pub const TOO_COSTLY: &str = "TOO_COSTLY";
 pub const TOO_MANY_HOPS: &str = "TOO_MANY_HOPS";
 /// A message lacks the key that selects its partition or group.
 pub const NO_KEY: &str = "NO_KEY";
-/// A message to split has no ID.
+/// A message to split or to deduplicate has no ID.
 pub const NO_ID: &str = "NO_ID";
 /// A message has too many parts.
 pub const TOO_MANY_PARTS: &str = "TOO_MANY_PARTS";
@@ -66,6 +66,8 @@ pub const NOT_HANDLED: &str = "NOT_HANDLED";
 pub const NO_REPLY: &str = "NO_REPLY";
 /// The caller has [withdrawn](crate::RpcClient::withdraw) the request.
 pub const WITHDRAWN: &str = "WITHDRAWN";
+/// An idempotency key was used before, for another target or with another input.
+pub const KEY_REUSED: &str = "KEY_REUSED";
 /// Another saga has the same ID.
 pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 

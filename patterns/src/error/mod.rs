@@ -53,7 +53,7 @@ pub use self::{
     class::{ErrorClass, UnknownClass},
     domain::{DomainError, RejectionDetail},
     handler::{HandlerError, StdHandlerError},
-    publish::PublishError,
+    publish::{PartlySent, PublishError},
     rpc::RpcError,
     saga::SagaError,
     stream::StreamError,

@@ -67,6 +67,12 @@ pub const RETRY_AFTER_MS: &str = "postrider-retry-after-ms";
 pub const ERROR_DETAIL: &str = "postrider-error-detail";
 /// Identifies repeated requests. Default: the message ID.
 pub const IDEMPOTENCY_KEY: &str = "postrider-idempotency-key";
+/// In a request with an idempotency key: a hash of its input.
+pub(crate) const FINGERPRINT: &str = "postrider-fingerprint";
+/// True in a command whose key was derived by the handler that sends it. Only its success is stored.
+pub(crate) const DERIVED_KEY: &str = "postrider-derived-key";
+/// What the failed attempts of a task or event have sent, and which handlers have succeeded.
+pub(crate) const PROGRESS: &str = "postrider-progress";
 /// The client that set the idempotency key. Others do not share it.
 pub const CALLER: &str = "postrider-caller";
 /// The server that sent the reply to a request to all servers.

@@ -1,25 +1,25 @@
 use std::{
     fmt,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use async_trait::async_trait;
-use postrider_core::{Escaped, HeaderValue};
+use postrider_core::{Escaped, HeaderValue, sync::lock};
 
 use super::{ClaimedKey, Middleware, Next, complete_key};
 use crate::{
-    consumer::{Context, KeySource, StoreWait},
-    error::{ErrorClass, HandlerError},
+    consumer::{Context, KeySource, MiddlewareStack, StoreWait},
+    error::{ErrorClass, HandlerError, codes},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
         InMemoryIdempotencyStore,
     },
     message::headers,
-    store::{Store, Tenant},
+    store::Store,
 };
 
 const DEFAULT_RETENTION: Duration = Duration::from_secs(600);
@@ -29,11 +29,10 @@ type KeyFunction = Arc<dyn Fn(&Context) -> Option<String> + Send + Sync>;
 /// Acknowledges duplicates without handling them.
 ///
 /// A message is a duplicate if another one with the same key, from the same queue, was handled successfully. Duplicates
-/// wait while the first message is handled, at most for [`MAX_WAIT`](super::MAX_WAIT). Messages without a key are
-/// always handled. Clones share their keys.
+/// wait while the first message is handled, at most for [`MAX_WAIT`](super::MAX_WAIT). Clones share their keys.
 ///
-/// By default, 100,000 keys are kept in memory for 10 minutes. With a [durable](Self::durable) store, handlers can
-/// commit their effects together with the key. Otherwise a crash after an effect repeats it.
+/// In a [service](crate::Service) with a store, the keys are [durable](Self::durable) there. Handlers can then commit their
+/// effects together with the key. Elsewhere, they are kept [in memory](Self::in_memory).
 ///
 /// Do not use it for RPC methods: it has no reply for duplicates, so they fail with
 /// [`NO_REPLY`](crate::codes::NO_REPLY). Make [idempotent](crate::Request::IDEMPOTENT) calls instead.
@@ -54,23 +53,28 @@ pub struct Deduplicate {
     store: Arc<dyn IdempotencyStore>,
     /// Whether `store` is the default one.
     is_in_memory: bool,
+    is_memory_chosen: bool,
+    /// Whether a message without a key is a mistake of its sender.
+    needs_id: bool,
+    /// Those in the stores of the services that use it.
+    default_keys: Arc<Mutex<Vec<DurableIdempotencyStore>>>,
     durable_keys: Option<DurableIdempotencyStore>,
     retention: Option<Duration>,
     duplicates: Arc<AtomicU64>,
 }
 
 impl Deduplicate {
-    /// Compares message IDs.
+    /// Compares message IDs. A task or event without one is dead-lettered, with the code [`NO_ID`](codes::NO_ID).
     #[must_use]
     pub fn by_message_id() -> Self {
-        Self::by(|context| context.message_id().map(str::to_owned))
+        Self { needs_id: true, ..Self::by(|context| context.message_id().map(str::to_owned)) }
     }
 
     /// Compares the headers `postrider-idempotency-key` and `postrider-caller`, or message IDs if
-    /// there is no key.
+    /// there is no key. A task or event without either is dead-lettered.
     #[must_use]
     pub fn by_idempotency_key() -> Self {
-        Self::by(|context| {
+        let by_key = Self::by(|context| {
             let headers = &context.message().headers;
             let text = |name| headers.get(name).and_then(HeaderValue::as_text);
             match text(headers::IDEMPOTENCY_KEY) {
@@ -84,7 +88,8 @@ impl Deduplicate {
                     }
                 }),
             }
-        })
+        });
+        Self { needs_id: true, ..by_key }
     }
 
     /// Compares the results of `key`. Messages for which it returns `None` are always handled.
@@ -95,6 +100,9 @@ impl Deduplicate {
             key,
             store,
             is_in_memory: true,
+            is_memory_chosen: false,
+            needs_id: false,
+            default_keys: Arc::default(),
             durable_keys: None,
             retention: None,
             duplicates: Arc::default(),
@@ -102,7 +110,7 @@ impl Deduplicate {
     }
 
     /// Keeps the keys in a durable store, by default for [a week](Self::retention). All instances of a subscription or worker
-    /// must use the same store. Each [`Tenant`] has its own keys.
+    /// must use the same store. Each [`Tenant`](crate::store::Tenant) has its own keys.
     ///
     /// While the store is unavailable, messages wait. That uses up neither their retries nor the timeout of their handler. A
     /// handler that fails with a retryable error during the outage runs again afterwards, also without using up a retry.
@@ -137,6 +145,14 @@ impl Deduplicate {
         self
     }
 
+    /// Keeps up to 100,000 keys in the memory of this process, also if its service has a store. That saves two commits for
+    /// each message, but misses duplicates in other instances and after a restart.
+    #[must_use]
+    pub const fn in_memory(mut self) -> Self {
+        self.is_memory_chosen = true;
+        self
+    }
+
     /// Sets how long keys are kept. Default: 10 minutes in memory, and a week in a [durable](Self::durable) store; see
     /// [`DurableIdempotencyStore::with_retention`]. A store of [`idempotency_store`](Self::idempotency_store) keeps its own
     /// retention.
@@ -162,8 +178,23 @@ impl Deduplicate {
         self.duplicates.load(Ordering::Relaxed)
     }
 
-    fn durable_keys(&self, context: &Context, tenant: &Tenant) -> Option<DurableIdempotencyStore> {
-        let keys = self.durable_keys.clone()?.with_env(context.env()).with_tenant(tenant);
+    fn default_keys(&self, stack: &MiddlewareStack) -> Option<DurableIdempotencyStore> {
+        let store = stack.default_store().filter(|_| self.takes_default_store())?;
+        let mut all = lock(&self.default_keys);
+        if let Some(keys) = all.iter().find(|it| it.store_address() == Arc::as_ptr(store).addr()) {
+            return Some(keys.clone());
+        }
+        all.push(DurableIdempotencyStore::new(store));
+        all.last().cloned()
+    }
+
+    fn durable_keys(
+        &self,
+        context: &Context,
+        stack: &MiddlewareStack,
+    ) -> Option<DurableIdempotencyStore> {
+        let keys = self.durable_keys.clone().or_else(|| self.default_keys(stack))?;
+        let keys = keys.with_env(context.env()).with_tenant(stack.tenant());
         Some(match self.retention {
             Some(retention) => keys.with_retention(retention),
             None => keys,
@@ -209,14 +240,24 @@ async fn after_failure(
 
 #[async_trait]
 impl Middleware for Deduplicate {
-    async fn handle(&self, context: &Context, next: Next<'_>) -> Result<(), HandlerError> {
+    async fn handle(&self, context: &Context, mut next: Next<'_>) -> Result<(), HandlerError> {
         let (queue, env) = (context.queue(), context.env());
         let key = (self.key)(context);
         let claim = key
             .as_ref()
             .map(|key| Claim::new(IdempotencyKey::new(["message", queue, key]), env.new_id()));
         let (stack, is_request) = (next.stack(), next.is_request());
-        let keys = self.durable_keys(context, stack.tenant());
+        if key.is_none() && self.needs_id && !is_request {
+            let why = "the message has no ID, so its duplicates cannot be recognized; let its sender set one, or read it from \
+                       the body with the decoder's `id_field`";
+            return Err(HandlerError::invalid(why).with_code(codes::NO_ID));
+        }
+        let keys = self.durable_keys(context, stack);
+        if let Some((keys, claim)) = keys.as_ref().zip(claim)
+            && !next.note_claim(keys.store_address(), claim.key.as_uuid())
+        {
+            return next.run(context).await;
+        }
         let claimed = keys.clone().filter(|_| !is_request);
         let claimed = claimed.map(|keys| ClaimedKey::new(keys, claim, Some(stack.store_wait())));
         if let Some(claimed) = claimed.clone() {
@@ -266,6 +307,10 @@ impl Middleware for Deduplicate {
 
     fn backing_store(&self) -> Option<Arc<dyn Store>> {
         self.store.backing_store()
+    }
+
+    fn takes_default_store(&self) -> bool {
+        self.is_in_memory && !self.is_memory_chosen
     }
 
     /// If a message passed the same store twice, it would wait for itself.

@@ -47,20 +47,23 @@ impl InstrumentedPublisher {
         self.confirmed(sent).await
     }
 
-    /// Publishes messages in order until one fails, and waits for all verdicts.
+    /// Publishes messages in order until one fails, and waits for all verdicts. Counts those before the first failure.
     pub(crate) async fn publish_each<E: From<Error>>(
         &self,
         messages: impl Iterator<Item = Result<Envelope, E>>,
+        accepted: &mut usize,
     ) -> Result<(), E> {
         let mut unconfirmed = VecDeque::with_capacity(messages.size_hint().0.min(WINDOW));
-        let mut failed = None;
+        let (mut failed, mut has_gap) = (None, false);
         for message in messages {
             if unconfirmed.len() >= WINDOW
                 && let Some(sent) = unconfirmed.pop_front()
-                && let Err(error) = self.confirmed(sent).await
             {
-                failed = Some(error.into());
-                break;
+                if let Err(error) = self.confirmed(sent).await {
+                    (failed, has_gap) = (Some(error.into()), true);
+                    break;
+                }
+                *accepted += 1;
             }
             let sent = match message {
                 Ok(envelope) => self.send(envelope).await.map_err(E::from),
@@ -77,7 +80,9 @@ impl InstrumentedPublisher {
         for sent in unconfirmed {
             if let Err(error) = self.confirmed(sent).await {
                 failed.get_or_insert(error.into());
+                has_gap = true;
             }
+            *accepted += usize::from(!has_gap);
         }
         failed.map_or(Ok(()), Err)
     }

@@ -32,6 +32,7 @@
 //! # drop(worker);
 //! ```
 
+mod before_commit;
 mod circuit;
 mod circuit_breaker;
 mod claimed_key;
@@ -40,6 +41,7 @@ mod deduplicate;
 mod instrumented_publisher;
 mod rate_limit;
 
+pub(crate) use before_commit::before_commit;
 pub use circuit::CircuitState;
 pub use circuit_breaker::CircuitBreaker;
 pub(crate) use claimed_key::{ClaimedKey, complete_key};

@@ -39,7 +39,7 @@ impl Subscription {
                 raw.convert().map_err(|error| HandlerError::undecodable(&error))
             }))
         });
-        self.handlers.extend(RegisteredHandler::of_set::<E>(&handler, true));
+        self.handlers.extend(RegisteredHandler::of_set::<E, F>(&handler, true));
         self
     }
 

@@ -1,6 +1,7 @@
 //! The handlers of a subscription, without their types.
 
 use std::{
+    any::type_name,
     collections::BTreeSet,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
@@ -36,11 +37,13 @@ pub(super) struct RegisteredHandler {
     takes: Takes,
     pub(super) is_batched: bool,
     pub(super) handler: Handler,
+    /// The name of the function's type.
+    pub(super) function: &'static str,
 }
 
 impl RegisteredHandler {
     /// Returns one for each name.
-    pub(super) fn of_set<S: EventSet>(handler: &Handler, is_batched: bool) -> Vec<Self> {
+    pub(super) fn of_set<S: EventSet, F>(handler: &Handler, is_batched: bool) -> Vec<Self> {
         let (takes, names): (_, BTreeSet<_>) = match S::SINGLE_EVENT {
             Some(versions) => (Takes::Event(Accepts::of(versions)), versions.names().collect()),
             None => {
@@ -54,12 +57,13 @@ impl RegisteredHandler {
             takes: takes.clone(),
             is_batched,
             handler: Arc::clone(handler),
+            function: type_name::<F>(),
         };
         names.into_iter().map(register).collect()
     }
 
-    pub(super) fn of_pattern(key: String, handler: Handler) -> Self {
-        Self { key, takes: Takes::Pattern, is_batched: false, handler }
+    pub(super) fn of_pattern<F>(key: String, handler: Handler) -> Self {
+        Self { key, takes: Takes::Pattern, is_batched: false, handler, function: type_name::<F>() }
     }
 
     /// Returns `false` for an exact event type with a wildcard. The broker would treat it as a pattern, and it

@@ -5,12 +5,12 @@ use postrider_core::Envelope;
 
 use super::{
     Event, RawEvent,
-    bus::{Identity, Inner},
+    bus::{Identity, Inner, content_of},
     former_names::aliases,
 };
 use crate::{
     codec::{Codec, CodecError},
-    consumer::Context,
+    consumer::{Context, Outgoing},
     error::PublishError,
     message::MessageId,
     version::{Tolerance, Versions},
@@ -236,6 +236,10 @@ impl<'a> EventVariant<'a> {
         self.0.to_json()
     }
 
+    pub(super) fn outgoing(self, cause: &Context) -> Option<Outgoing> {
+        self.0.outgoing(cause)
+    }
+
     pub(super) fn envelope(
         self,
         bus: &Inner,
@@ -265,6 +269,8 @@ trait AnyEvent: Send + Sync {
     fn known_versions(&self) -> Vec<u32>;
 
     fn to_json(&self) -> Result<Bytes, CodecError>;
+
+    fn outgoing(&self, cause: &Context) -> Option<Outgoing>;
 
     fn envelope(
         &self,
@@ -297,6 +303,10 @@ impl<E: Event> AnyEvent for E {
 
     fn to_json(&self) -> Result<Bytes, CodecError> {
         Codec::Json.encode(self)
+    }
+
+    fn outgoing(&self, cause: &Context) -> Option<Outgoing> {
+        cause.outgoing(&content_of(self))
     }
 
     fn envelope(

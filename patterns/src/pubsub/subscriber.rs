@@ -15,6 +15,7 @@ use crate::{
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
+    message::derived_id,
     version::Choice,
 };
 
@@ -67,7 +68,7 @@ impl Process for Subscriber {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)
                 .with_key_source((handlers > 1).then_some(KeySource::Shared))
         };
-        let attempt = |context| catch_panic(self.handle(event, choice, context));
+        let attempt = |context| catch_panic(self.handle(event, choice, handlers > 1, context));
         self.handler_runner.run(received, &self.middleware, context, attempt).await
     }
 
@@ -102,14 +103,32 @@ impl Subscriber {
         &self,
         event: RawEvent,
         choice: Choice,
+        has_several: bool,
         context: Context,
     ) -> Result<(), HandlerError> {
-        for registered in &self.handlers {
-            if runs(registered, &event, choice) {
-                (registered.handler)(event.clone(), context.clone()).await?;
+        for (index, registered) in self.handlers.iter().enumerate() {
+            if !runs(registered, &event, choice) {
+                continue;
+            }
+            let run = || (registered.handler)(event.clone(), context.clone());
+            match has_several {
+                true => context.unless_handled(self.mark_of(index), run).await?,
+                false => run().await?,
             }
         }
         Ok(())
+    }
+
+    /// Identifies a handler, also in a release that has added or moved others. Closures of one function have the same name, so
+    /// they all get new marks if their number changes.
+    fn mark_of(&self, index: usize) -> u64 {
+        let RegisteredHandler { key, function, .. } = &self.handlers[index];
+        let count = |all: &[RegisteredHandler]| {
+            let alike = all.iter().filter(|it| it.key == *key && it.function == *function);
+            (alike.count() as u64).to_be_bytes()
+        };
+        let (before, all) = (count(&self.handlers[..index]), count(&self.handlers));
+        derived_id([key.as_bytes(), function.as_bytes(), &before, &all]).as_u64_pair().0
     }
 
     fn handle_unknown(

@@ -12,13 +12,14 @@ use crate::{
     consumer::{Batching, Context, Middleware, MiddlewareStack, RetryPolicy, Settings},
     decoder::{Decoder, Decoding},
     error::{HandlerError, codes},
+    store::Store,
 };
 
 /// Event handlers of a service, with their retry policy and concurrency.
 ///
 /// Events are handled concurrently and therefore in no fixed order, unless the subscription is
 /// [ordered by key](Subscription::ordered_by_key). If several handlers match an event, they run in the order in
-/// which they were added. If one fails, all run again on the next attempt. Of handlers for several
+/// which they were added. If one fails, the next attempt continues with it. Of handlers for several
 /// [versions](crate::version) of a type, only those of one version run.
 ///
 /// Prefer `ServiceBuilder::event`, which creates the subscription. `ServiceBuilder::subscription` sets the options of this
@@ -102,7 +103,7 @@ impl Subscription {
             let handler = Arc::clone(&handler);
             Box::pin(async move { handler(raw, context).await })
         });
-        self.handlers.push(RegisteredHandler::of_pattern(pattern.into(), handler));
+        self.handlers.push(RegisteredHandler::of_pattern::<F>(pattern.into(), handler));
         self
     }
 
@@ -127,8 +128,12 @@ impl Subscription {
                 }
             })
         });
-        self.handlers.extend(RegisteredHandler::of_set::<S>(&handler, false));
+        self.handlers.extend(RegisteredHandler::of_set::<S, F>(&handler, false));
         self
+    }
+
+    pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.middleware.set_default_store(store);
     }
 
     /// Sets a handler that runs after each [`Gap`], for example to reload state that is built from events.

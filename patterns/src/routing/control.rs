@@ -159,7 +159,8 @@ impl Control {
     ) -> postrider_core::Result<Running> {
         let limits = Limits::default().with_max_body_bytes(MAX_REQUEST_BYTES);
         let transport = Defaults::of(transport).limits(limits).on(transport);
-        let server = RpcServer::new(&self.service);
+        // Each instance has its own rules, and so must handle a change itself.
+        let server = RpcServer::new(&self.service).idempotent_in_memory();
         let listing = self.table.subscribe();
         let changing = Arc::new(self);
         server

@@ -22,6 +22,7 @@ use crate::{
     io::SentRoutes,
     middleware::Defaults,
     rpc::RpcServer,
+    store::Store,
 };
 
 /// Forwards messages to the destinations that its rules select.
@@ -124,7 +125,7 @@ impl Router {
     }
 
     /// Allows changing the rules at run time: the router serves [`ChangeRules`](super::ChangeRules) and
-    /// [`ListRules`](super::ListRules) as the RPC service of this name.
+    /// [`ListRules`](super::ListRules) as the RPC service of this name. It needs a [`store`](Self::store).
     ///
     /// Without rules, the router consumes no messages until it receives some; see
     /// [`start_without_rules`](Self::start_without_rules).
@@ -133,8 +134,8 @@ impl Router {
         self
     }
 
-    /// Sets the store for changed tables. A saved table replaces the configured one at the start. Default: changes are
-    /// lost on restart.
+    /// Sets the store for changed tables. A saved table replaces the configured one at the start. With
+    /// [`InMemoryTables`](super::InMemoryTables), changes are lost on restart.
     pub fn store(mut self, store: Arc<dyn TableStore>) -> Self {
         self.store = Some(store);
         self
@@ -144,6 +145,10 @@ impl Router {
     pub fn start_without_rules(mut self) -> Self {
         self.starts_without_rules = true;
         self
+    }
+
+    pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.middleware.set_default_store(store);
     }
 
     pub(crate) const fn input(&self) -> &InputQueues {
@@ -266,6 +271,8 @@ impl Router {
             "a store requires `controlled`"
         } else if self.starts_without_rules && self.service.is_none() {
             "`start_without_rules` requires `controlled`"
+        } else if self.store.is_none() && self.service.is_some() {
+            "a restart would lose the changes to its rules; set a `store`, or accept that with `InMemoryTables`"
         } else {
             return Ok(());
         };

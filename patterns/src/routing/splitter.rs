@@ -24,6 +24,7 @@ use crate::{
     io::SentRoutes,
     message::{derived_id, headers},
     middleware::Defaults,
+    store::Store,
 };
 
 const MAX_PARTS: usize = 10_000;
@@ -103,6 +104,10 @@ impl Splitter {
     pub fn max_parts(mut self, parts: usize) -> Self {
         self.max_parts = parts;
         self
+    }
+
+    pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.middleware.set_default_store(store);
     }
 
     pub(crate) const fn input(&self) -> &InputQueues {

@@ -58,8 +58,10 @@ consumers! {
         fn stops_early(&self) -> bool { true };
     RpcServer: RpcServer::name, Some(CALLERS_WAIT);
     StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service()), Some(CALLERS_WAIT);
-    Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None;
-    Splitter: |it: &Splitter| format!("splitter {}", it.input().queue_names().join(", ")), None;
+    Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None,
+        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
+    Splitter: |it: &Splitter| format!("splitter {}", it.input().queue_names().join(", ")), None,
+        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
     Aggregator: |it: &Aggregator| format!("aggregator {}", it.input().queue_names().join(", ")),
         Some("its open groups would time out without their remaining messages");
 }
@@ -90,6 +92,10 @@ impl Part for (EventBus, Subscription) {
 
     fn plan(&self, _: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
         self.0.plan(&self.1)
+    }
+
+    fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.1.set_default_store(store);
     }
 
     /// No other instance receives the events of an ephemeral subscription, and requests may depend on them.

@@ -84,6 +84,7 @@ mod handler;
 mod held_keys;
 mod limit;
 mod listeners;
+mod once;
 mod options;
 mod processor;
 mod queue;

@@ -68,6 +68,8 @@ pub struct SubmitOptions {
     pub(super) first_name: Option<&'static str>,
     /// When the submission was requested, if it has waited for the broker since.
     pub(super) since: Option<Instant>,
+    /// The ID that each run of the submitting handler gives to this task.
+    pub(super) derived_id: Option<uuid::Uuid>,
 }
 
 /// How a submission is merged with an earlier task that has its key.
@@ -160,8 +162,8 @@ impl SubmitOptions {
     /// Keeps the task in the store until none of its type with this key was submitted for the time `quiet`, but at most for
     /// `max_wait`, up to 366 days. Each submission in that time replaces the payload and the headers, and returns the same ID.
     ///
-    /// The task is [stored](Self::stored). If its submitter has ended, it is published up to 15 seconds late. The middleware of
-    /// publishers does not run. It cannot have a delay, a time to live or a chosen ID, and has the other restrictions of
+    /// The task is [stored](Self::stored). If its submitter has ended, it is published up to 15 seconds late. It
+    /// cannot have a delay, a time to live or a chosen ID, and has the other restrictions of
     /// [`unique_until_started`](Self::unique_until_started).
     ///
     /// After a crash of its submitter, the task can be another 30 seconds late.
@@ -270,7 +272,7 @@ impl SubmitOptions {
         self.id.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
     }
 
-    /// Sets [`cause`](Self::cause) for the causation ID and correlation ID.
+    /// Sets [`cause`](Self::cause) for the causation ID and correlation ID. A retry of that handler does not submit the task again.
     #[must_use]
     pub fn caused_by(mut self, context: &Context) -> Self {
         self.cause = Some(context.clone());

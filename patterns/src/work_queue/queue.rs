@@ -9,10 +9,13 @@ use super::{
 };
 use crate::{
     codec::{Codec, Limits},
+    consumer::{Bulk, Outgoing},
     error::PublishError,
     io::{Need, OutboxOnly, SentRoutes, TtlPublisher, naming_transport, to_outbox},
     message::{MessageId, Naming, RouteKind, headers, random_id, status_queue},
-    middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
+    middleware::{
+        Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher, before_commit,
+    },
     store::{Changes, Store, Tenant, with_clock_of},
     telemetry, version,
 };
@@ -21,7 +24,7 @@ const MAX_HANDLES: usize = 10_000;
 
 /// Submits tasks. Clones share one publisher.
 ///
-/// Prefer the client `Postrider`. Its method `work_queue` returns this type, for example to submit many tasks at once.
+/// Prefer the client `Postrider`. Its method `work_queue` returns this type.
 #[derive(Debug, Clone)]
 pub struct WorkQueue {
     pub(super) inner: Arc<Inner>,
@@ -36,6 +39,7 @@ pub(super) struct Inner {
     /// Set if the broker can record stored tasks itself.
     pub(super) direct: Option<stored::Direct>,
     pub(super) has_middleware: bool,
+    middleware: Vec<Arc<dyn PublisherMiddleware>>,
     pub(super) naming: Naming,
     pub(super) limits: Limits,
     pub(super) max_handles: usize,
@@ -100,18 +104,22 @@ impl WorkQueue {
         task: &T,
         options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
-        let options = options.of_task(task);
+        let mut options = options.of_task(task);
+        let outgoing = self.inner.outgoing((T::QUEUE, T::TYPE), task, &mut options).await?;
         let (id, envelope) = self.inner.envelope(task, &options)?;
-        if options.merge.is_some() || options.retention.is_some() {
-            return Ok(Box::pin(self.inner.submit(T::QUEUE, envelope, &options))
-                .await?
-                .unwrap_or(id));
-        }
-        // Encoding it again in a rare case is cheaper than a copy of each task.
-        let again =
-            || self.inner.envelope_as(Some(id.clone()), task, &options).ok().map(|(_, it)| it);
-        self.inner.publish_or(T::QUEUE, envelope, again).await?;
-        Ok(id)
+        let submitted = if outgoing.as_ref().is_some_and(Outgoing::is_confirmed) {
+            Ok(None)
+        } else if options.merge.is_some() || options.retention.is_some() {
+            Box::pin(self.inner.submit(T::QUEUE, envelope, &options)).await
+        } else {
+            // Encoding it again in a rare case is cheaper than a copy of each task.
+            let again =
+                || self.inner.envelope_as(Some(id.clone()), task, &options).ok().map(|(_, it)| it);
+            self.inner.publish_or(T::QUEUE, envelope, again).await.map(|()| None)
+        };
+        let earlier = submitted.map_err(|error| PublishError::of_message(error, &id))?;
+        outgoing.into_iter().for_each(Outgoing::confirm);
+        Ok(earlier.unwrap_or(id))
     }
 
     /// As [`submit_with`](Self::submit_with), but takes the [queue](Task::QUEUE) and [type](Task::TYPE) of the task
@@ -127,18 +135,24 @@ impl WorkQueue {
         queue: &str,
         task_type: &str,
         params: &P,
-        options: SubmitOptions,
+        mut options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
+        let outgoing = self.inner.outgoing((queue, task_type), params, &mut options).await?;
         let task_type = task_type.to_owned().into();
         let (id, envelope) = self.inner.named_envelope(None, queue, task_type, params, &options)?;
-        Ok(self.inner.submit(queue, envelope, &options).await?.unwrap_or(id))
+        let mut earlier = None;
+        if !outgoing.as_ref().is_some_and(Outgoing::is_confirmed) {
+            let submitted = self.inner.submit(queue, envelope, &options).await;
+            earlier = submitted.map_err(|error| PublishError::of_message(error, &id))?;
+        }
+        outgoing.into_iter().for_each(Outgoing::confirm);
+        Ok(earlier.unwrap_or(id))
     }
 
     /// Returns changes that submit a task after their commit; see [`outbox`](crate::outbox). Start a worker first: the
     /// task waits for its queue for 10 minutes. A delay counts from this call, so the time in the outbox is a part of it.
-    /// The publisher's middleware does not run.
     ///
-    /// Prefer `Postrider::submit_on_commit`.
+    /// Prefer `Postrider::submit_on_commit`, which can wait, and so also runs the publisher's middleware.
     ///
     /// # Errors
     ///
@@ -169,6 +183,22 @@ impl WorkQueue {
         Ok((id, changes))
     }
 
+    /// For `Postrider::submit_on_commit`: as [`outbox_with_id`](Self::outbox_with_id), through the publisher's middleware.
+    #[doc(hidden)]
+    pub async fn on_commit<T: Task>(
+        &self,
+        task: &T,
+        options: SubmitOptions,
+    ) -> Result<(MessageId, Changes), PublishError> {
+        let options = options.of_task(task);
+        let (id, envelope) = self.inner.envelope(task, &options)?;
+        let mut changes = Changes::new();
+        for envelope in self.inner.before_commit(envelope).await? {
+            changes = changes.and(self.inner.changes(envelope, &options)?);
+        }
+        Ok((id, changes))
+    }
+
     /// The ID of a stored task must be unique among all tenants.
     pub(crate) fn outbox_as<T: Task>(
         &self,
@@ -177,19 +207,18 @@ impl WorkQueue {
         options: &SubmitOptions,
     ) -> Result<Changes, PublishError> {
         let (_id, envelope) = self.inner.envelope_as(Some(id), task, options)?;
-        Ok(match &options.merge {
-            Some(merge) => self.inner.postpone(envelope, (merge, options.first_name))?,
-            None => self.inner.to_outbox(envelope)?,
-        })
+        Ok(self.inner.changes(envelope, options)?)
     }
 
     /// Submits tasks in order, and waits for all confirms at the end.
     ///
     /// Not cancellation safe: if the future is dropped, some tasks may have been submitted.
     ///
+    /// Prefer `Postrider::submit_all`.
+    ///
     /// # Errors
     ///
-    /// The first failure. Up to 999 later tasks may already have been submitted.
+    /// The first failure. [`PublishError::partly_sent`] shows which tasks are stored, and has the IDs of all.
     pub async fn submit_all<'a, T: Task>(
         &self,
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
@@ -214,31 +243,39 @@ impl WorkQueue {
         let options = options.of::<T>().requested_at(self.inner.clock.now());
         options.refuse_single()?;
         let tasks: Vec<_> = tasks.into_iter().collect();
-        let mut ids = Vec::new();
         if tasks
             .iter()
             .any(|task| matches!(options.declared_key(*task), Some(TaskKey::UntilStarted(_))))
         {
+            let mut ids = Vec::new();
             for task in tasks {
-                ids.push(Box::pin(self.submit_with(task, options.clone())).await?);
+                match Box::pin(self.submit_with(task, options.clone())).await {
+                    Ok(id) => ids.push(id),
+                    Err(error) => return Err(error.after(ids.len(), ids)),
+                }
             }
             return Ok(ids);
         }
         // The queue may have been deleted.
         self.inner.queues.forget(T::QUEUE);
         self.inner.queues.declare(T::QUEUE).await?;
-        let envelopes = tasks.into_iter().map(|task| {
-            let keyed = options.declared_key(task).map(|_| options.clone().of_task(task));
-            let (id, envelope) = self.inner.envelope(task, keyed.as_ref().unwrap_or(&options))?;
-            ids.push(id);
-            Ok(envelope)
-        });
-        if options.retention.is_some() {
-            self.inner.submit_stored::<PublishError>(T::QUEUE, envelopes, &options).await?;
-        } else {
-            self.inner.publisher.publish_each::<PublishError>(envelopes).await?;
+        let (inner, cause) = (&*self.inner, options.cause.as_ref());
+        if let Some(cause) = cause {
+            cause.recall_sends().await?;
         }
-        Ok(ids)
+        let contents = tasks.iter().map(|it| inner.content_of((T::QUEUE, T::TYPE), *it, &options));
+        let bulk = Bulk::new(cause, contents, || random_id(inner.transport.env()));
+        let envelopes = bulk.pending().map(|(index, id)| {
+            let task = tasks[index];
+            let keyed = options.declared_key(task).map(|_| options.clone().of_task(task));
+            Ok(inner.envelope_as(Some(id.into()), task, keyed.as_ref().unwrap_or(&options))?.1)
+        });
+        let mut accepted = 0;
+        let submitted = match options.retention {
+            Some(_) => inner.submit_stored(T::QUEUE, envelopes, &options, &mut accepted).await,
+            None => inner.publisher.publish_each(envelopes, &mut accepted).await,
+        };
+        bulk.end(accepted, submitted)
     }
 }
 
@@ -257,12 +294,29 @@ impl Inner {
                     .await;
             }
             (None, Some(_)) => {
-                Box::pin(self.submit_stored::<Error>(queue, [Ok(envelope)].into_iter(), options))
-                    .await?;
+                let tasks = [Ok(envelope)].into_iter();
+                Box::pin(self.submit_stored::<Error>(queue, tasks, options, &mut 0)).await?;
             }
             (None, None) => self.publish(queue, envelope).await?,
         }
         Ok(None)
+    }
+
+    /// Runs the publisher's middleware for a task that a relay will publish. A stored task has one record, and so one message.
+    pub(super) async fn before_commit(&self, task: Envelope) -> Result<Vec<Envelope>> {
+        let is_stored = stored::Recorder::is_stored(&task.message);
+        let mut tasks = before_commit(&*self.transport, &self.middleware, task).await?;
+        if is_stored {
+            tasks.truncate(1);
+        }
+        Ok(tasks)
+    }
+
+    fn changes(&self, task: Envelope, options: &SubmitOptions) -> Result<Changes> {
+        match &options.merge {
+            Some(merge) => self.postpone(task, (merge, options.first_name)),
+            None => self.to_outbox(task),
+        }
     }
 
     /// Returns the changes that submit a task, and record it if it is stored.
@@ -308,7 +362,8 @@ impl Inner {
     }
 
     fn new_id(&self, options: &SubmitOptions) -> MessageId {
-        options.id.as_deref().map_or_else(|| random_id(self.transport.env()).into(), Into::into)
+        let own = || options.derived_id.unwrap_or_else(|| random_id(self.transport.env())).into();
+        options.id.as_deref().map_or_else(own, Into::into)
     }
 
     fn envelope_as<T: Task>(
@@ -460,6 +515,7 @@ impl WorkQueueBuilder {
                 sent: SentRoutes::of(&self.transport),
                 queues: KnownQueues::new(&self.transport, &naming),
                 transport: self.transport,
+                middleware: self.middleware,
                 publisher,
                 direct,
                 naming,

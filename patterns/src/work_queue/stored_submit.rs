@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     background::Backoff,
+    consumer::Outgoing,
     error::PublishError,
     io::for_outbox,
     message::{MessageId, headers},
@@ -91,6 +92,9 @@ impl WorkQueue {
         let options = options.of::<T>().with_header(headers::LINE, line.simple().to_string());
         let (id, mut task) = inner.envelope(command, &options)?;
         telemetry::write_current(&mut task.message);
+        let Some(task) = inner.before_commit(task).await?.pop() else {
+            return Ok((id, Changes::new()));
+        };
         let task = for_outbox(&*inner.transport, &inner.clock, task)?;
         tasks.maintain_soon(task.address.routing_key());
         Ok((
@@ -109,11 +113,22 @@ impl WorkQueue {
         entity_type: &str,
         entity_id: &str,
         command: &T,
-        options: SubmitOptions,
+        mut options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
+        let outgoing = self.inner.outgoing((T::QUEUE, T::TYPE), command, &mut options).await?;
+        let is_derived = outgoing.is_some() && options.id.is_none();
         let (id, changes) = self.outbox_in_line(entity_type, entity_id, command, options).await?;
-        let committed = self.inner.stored_tasks()?.store().commit(changes).await;
-        committed.map_err(|error| id_taken(error).with_context("task", id.as_str()))?;
+        if !outgoing.as_ref().is_some_and(Outgoing::is_confirmed) {
+            let tasks = self.inner.stored_tasks()?;
+            if let Err(error) = tasks.store().commit(changes).await {
+                let may_be_repeat = is_derived && error.kind() == ErrorKind::Conflict;
+                if !(may_be_repeat && tasks.has_id(id.as_str()).await?) {
+                    let error = id_taken(error).with_context("task", id.as_str());
+                    return Err(PublishError::of_message(error, &id));
+                }
+            }
+        }
+        outgoing.into_iter().for_each(Outgoing::confirm);
         Ok(id)
     }
 
@@ -140,12 +155,13 @@ impl Inner {
         })
     }
 
-    /// Records and publishes tasks of the queue `name`, in groups.
+    /// Records and publishes tasks of the queue `name`, in groups. Counts those of the groups that have succeeded.
     pub(super) async fn submit_stored<E: From<Error>>(
         &self,
         name: &str,
         envelopes: impl Iterator<Item = Result<Envelope, E>>,
         options: &SubmitOptions,
+        accepted: &mut usize,
     ) -> Result<(), E> {
         let (tasks, queue) = (self.stored_tasks()?, self.naming.task_queue(name));
         self.queues.declare(name).await?;
@@ -158,11 +174,16 @@ impl Inner {
             bytes += envelope.message.body.len();
             group.push(envelope);
             if group.len() == MAX_GROUP || bytes >= Dispatch::MAX_BYTES {
-                self.submit_group(name, mem::take(&mut group), direct).await?;
+                let count = group.len();
+                self.submit_group(name, mem::take(&mut group), direct, options).await?;
+                *accepted += count;
                 bytes = 0;
             }
         }
-        Ok(self.submit_group(name, group, direct).await?)
+        let count = group.len();
+        self.submit_group(name, group, direct, options).await?;
+        *accepted += count;
+        Ok(())
     }
 
     async fn submit_group(
@@ -170,13 +191,26 @@ impl Inner {
         name: &str,
         mut group: Vec<Envelope>,
         direct: Option<&Direct>,
+        options: &SubmitOptions,
     ) -> Result<()> {
         if let Some(direct) = direct {
             // Separate commits wait for locks, and show whether the store or the broker refuses.
             group = direct.submit(group).await?;
         }
         for part in group.chunks(Dispatch::MAX_TASKS) {
-            self.dispatch(name, part, None).await.map_err(id_taken)?;
+            let is_conflict = |error: &Error| error.kind() == ErrorKind::Conflict;
+            match self.dispatch(name, part, None).await {
+                // Only an earlier run of the same handler can have taken an ID that nothing has chosen.
+                Err(error) if is_conflict(&error) && options.id.is_none() => {
+                    for task in part.chunks(1) {
+                        match Box::pin(self.dispatch(name, task, None)).await {
+                            Err(error) if !is_conflict(&error) => return Err(error),
+                            _ => {}
+                        }
+                    }
+                }
+                dispatched => dispatched.map_err(id_taken)?,
+            }
         }
         Ok(())
     }
@@ -195,6 +229,8 @@ impl Inner {
         tasks.maintain(&lane.name).await?;
         if matches!(merge, Merge::Debounce { .. }) {
             telemetry::write_current(&mut task.message);
+            let Some(changed) = self.before_commit(task).await?.pop() else { return Ok(None) };
+            task = changed;
             // A payload that was committed earlier must not replace this one later.
             if tasks.check_merging().is_ok() {
                 let key = SubmissionKey::name(&self.tenant, &task, merge, first_name);

@@ -313,6 +313,7 @@ impl Worker {
     }
 
     pub(crate) fn set_default_store(&mut self, store: &Arc<dyn Store>) {
+        self.middleware.set_default_store(store);
         if self.store.is_none() {
             (self.store, self.is_store_default) = (Some(Arc::clone(store)), true);
         }

@@ -50,7 +50,7 @@ fn add(world: &World, name: &str) -> Change {
 }
 
 fn router(world: &World) -> Router {
-    Router::new(world.input("orders")).rule(rule(world, "a")).controlled(SERVICE)
+    blank(world).rule(rule(world, "a"))
 }
 
 async fn start(world: &World, transport: &Arc<dyn Transport>) -> (Flow, RpcClient) {
@@ -150,7 +150,9 @@ async fn stored_table_survives_a_restart(world: &World) {
 
 /// A router without rules.
 fn blank(world: &World) -> Router {
-    Router::new(world.input("orders")).controlled(SERVICE)
+    Router::new(world.input("orders"))
+        .controlled(SERVICE)
+        .store(Arc::new(InMemoryTables::default()))
 }
 
 async fn router_without_rules_waits_for_them(world: &World) {
@@ -211,7 +213,7 @@ async fn router_can_start_without_rules(world: &World) {
 async fn waiting_router_stops_at_once(world: &World) {
     let transport = world.transport().await;
     let input = world.input("orders").and_queue(world.name("returns"));
-    let router = Router::new(input).controlled(SERVICE);
+    let router = Router::new(input).controlled(SERVICE).store(Arc::new(InMemoryTables::default()));
     let running = router.start(&transport).await.unwrap();
     for queue in ["orders", "returns"] {
         world.put(&*transport, queue, json(queue, "{}")).await;

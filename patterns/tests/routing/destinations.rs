@@ -226,6 +226,7 @@ async fn rejects_invalid_routers(world: &World) {
             "cannot be changed",
         ),
         (ruled().store(Arc::new(InMemoryTables::default())), "controlled"),
+        (ruled().controlled("x"), "set a `store`"),
         (ruled().tap(Address::queue("x".repeat(256))), "255"),
         (
             Router::new(world.input("orders").and_queue(world.name("orders"))).rule(rule()),

@@ -3,7 +3,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use postrider_core::{Action, Target, Topology, Transport};
 use postrider_patterns::{
     RetryPolicy, StreamReceiver, Subscription,
-    routing::{Aggregator, Completion, Condition, Field, Router, Splitter},
+    routing::{Aggregator, Completion, Condition, Field, InMemoryTables, Router, Splitter},
 };
 
 use crate::{
@@ -77,7 +77,7 @@ async fn plan_contains_everything_that_is_declared(world: &World) {
         .subscription(&bus, ordered)
         .subscription(&bus, Subscription::ephemeral(world.name("news")).on(created))
         .rpc(server().max_waiting(100))
-        .router(router.controlled("rules"))
+        .router(router.controlled("rules").store(Arc::new(InMemoryTables::default())))
         .splitter(splitter)
         .aggregator(parts)
         .receiver(receiver.on(|_, _| async { Ok(()) }))

@@ -1,9 +1,9 @@
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use postrider_core::{ErrorKind, Queue};
 use postrider_patterns::{
     RetryPolicy, Subscription,
-    routing::{Aggregator, Completion, Condition, Router},
+    routing::{Aggregator, Completion, Condition, InMemoryTables, Router},
 };
 use tokio::time::timeout;
 
@@ -94,7 +94,12 @@ async fn rejects_invalid_combinations_before_declaring_anything(world: &World) {
         (with_server().worker(worker()).worker(worker()), "two parts"),
         (with_server().worker(worker()).router(router("job")), "both consume"),
         // The control of the router would share the queue of the server.
-        (with_server().router(router("inbox").controlled("mail")), "both consume"),
+        (
+            with_server().router(
+                router("inbox").controlled("mail").store(Arc::new(InMemoryTables::default())),
+            ),
+            "both consume",
+        ),
         // The queues would need different arguments.
         (with_server().worker(worker()).router(router(&dead_letters)), "use different names"),
         (with_server().worker(worker().concurrency(8).prefetch(2)), "prefetch of 2"),

@@ -221,7 +221,8 @@ impl Postrider {
     }
 
     /// Returns a client that continues the conversation and the trace of a handler. Its calls
-    /// [end with the handler](crate::CallOptions::within). A handler that takes a `Postrider` receives such a client.
+    /// [end with the handler](crate::CallOptions::within). A retry of the handler does not send its tasks, events, commands and
+    /// signals again. A handler that takes a `Postrider` receives such a client.
     #[must_use]
     pub fn within(&self, context: &Context) -> Self {
         Self {

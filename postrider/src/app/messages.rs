@@ -27,19 +27,42 @@ impl Postrider {
         }
     }
 
+    /// Publishes an event again, under the ID that a failed call has [given to it](PublishError::partly_sent). Subscriptions
+    /// that [deduplicate](crate::Deduplicate) then handle it once.
+    ///
+    /// # Errors
+    ///
+    /// As [`publish`](Self::publish), and [`ErrorKind::Invalid`] if the ID is no UUID.
+    pub async fn publish_with_id<E: EventSet>(
+        &self,
+        event: &E,
+        id: &MessageId,
+    ) -> Result<(), PublishError> {
+        self.event_bus().await?.publish_with_id(event, id, self.cause.as_ref()).await
+    }
+
+    /// Publishes events in order, and returns their IDs. It is much faster than a loop, because it waits for the broker only at
+    /// the end. If the future is dropped, some may have been published.
+    ///
+    /// # Errors
+    ///
+    /// As [`EventBus::publish_all`](crate::EventBus::publish_all).
+    pub async fn publish_all<'a, E: Event>(
+        &self,
+        events: impl IntoIterator<Item = &'a E>,
+    ) -> Result<Vec<MessageId>, PublishError> {
+        let events = events.into_iter().collect();
+        self.event_bus().await?.publish_list(events, self.cause.as_ref()).await
+    }
+
     /// Returns changes that publish an event if they are [committed](Self::commit). A running [service](Self::service) with the
     /// same store sends it. Cancellation safe.
     ///
     /// # Errors
     ///
-    /// As [`EventBus::outbox`](crate::EventBus::outbox).
-    #[allow(clippy::unused_async, reason = "part of the API")]
+    /// As [`EventBus::outbox`](crate::EventBus::outbox), and those of the publisher's middleware.
     pub async fn publish_on_commit<E: Event>(&self, event: &E) -> Result<Changes, PublishError> {
-        let bus = self.outbox_bus();
-        match &self.cause {
-            Some(context) => bus.outbox_from(context, event),
-            None => bus.outbox(event),
-        }
+        self.outbox_bus().on_commit(event, self.cause.as_ref()).await
     }
 
     /// Calls the service that the type of the request names, and waits for its reply. Dropping the future cancels the call.
@@ -82,7 +105,8 @@ impl Postrider {
 
     /// As [`send`](Self::send), with options. The idempotency key is the ID of the command.
     ///
-    /// Give each command its own key. A key that this type has used for another aggregate is refused.
+    /// A key that this type has used for another entity, or with another input, is refused with
+    /// [`KEY_REUSED`](crate::codes::KEY_REUSED).
     ///
     /// # Errors
     ///

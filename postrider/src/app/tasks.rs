@@ -35,6 +35,34 @@ impl Postrider {
         Ok(self.work_queue().await?.submit_with(task, options).await?.into())
     }
 
+    /// Submits tasks in order, and returns their IDs. It is much faster than a loop, because it waits for the broker only at the
+    /// end. If the future is dropped, some may have been submitted.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::submit_all`](crate::WorkQueue::submit_all).
+    pub async fn submit_all<'a, T: Task>(
+        &self,
+        tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
+    ) -> Result<Vec<TaskId<T>>, PublishError> {
+        self.submit_all_with(tasks, SubmitOptions::default()).await
+    }
+
+    /// As [`submit_all`](Self::submit_all), with the same options for each task.
+    ///
+    /// # Errors
+    ///
+    /// As [`WorkQueue::submit_all_with`](crate::WorkQueue::submit_all_with).
+    pub async fn submit_all_with<'a, T: Task>(
+        &self,
+        tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
+        options: SubmitOptions,
+    ) -> Result<Vec<TaskId<T>>, PublishError> {
+        let options = self.caused(options);
+        let ids = self.work_queue().await?.submit_all_with(tasks, options).await?;
+        Ok(ids.into_iter().map(TaskId::from).collect())
+    }
+
     /// As [`submit_with`](Self::submit_with), for a task with a unique key. Returns whether it is a duplicate, with the ID of
     /// the first task then. It needs a store.
     ///
@@ -60,15 +88,14 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`WorkQueue::outbox`](crate::WorkQueue::outbox).
-    #[allow(clippy::unused_async, reason = "part of the API")]
+    /// As [`WorkQueue::outbox`](crate::WorkQueue::outbox), and those of the publisher's middleware.
     pub async fn submit_on_commit<T: Task>(
         &self,
         task: &T,
         options: SubmitOptions,
     ) -> Result<(TaskId<T>, Changes), PublishError> {
         let options = self.caused(options);
-        let (id, changes) = self.outbox_queue()?.outbox_with_id(task, &options)?;
+        let (id, changes) = self.outbox_queue()?.on_commit(task, options).await?;
         Ok((id.into(), changes))
     }
 

@@ -12,6 +12,7 @@ mod hooks;
 mod http;
 mod mistakes;
 mod prefetch;
+mod repeats;
 mod sagas;
 
 async fn connect() -> postrider::Postrider {

@@ -163,6 +163,7 @@ async fn decode<T, R>(members: Vec<Member<T, R>>) -> (Vec<Member<T, R>>, Batch<T
         };
         match item {
             Ok(item) => {
+                context.restart_sends();
                 items.push(item);
                 kept.push(member);
             }

@@ -6,7 +6,8 @@ use std::{borrow::Cow, sync::Arc};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{
-    Address, Envelope, Exchange, Message, Publisher, PublisherOptions, Result, Topology, Transport,
+    Address, Envelope, Error, ErrorKind, Exchange, Message, Publisher, PublisherOptions, Result,
+    Topology, Transport,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -17,18 +18,20 @@ use super::{
 };
 use crate::{
     codec::{Codec, Enclosed, Limits},
-    consumer::Context,
+    consumer::{Bulk, Context, Outgoing},
     error::PublishError,
     io::{ExchangeWatch, Need, OutboxOnly, SentRoutes, UNDECLARED, declare, to_outbox},
     message::{MessageId, Naming, RouteKind, headers, time_text},
-    middleware::{Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher},
+    middleware::{
+        Defaults, InstrumentedPublisher, PublisherMiddleware, around_publisher, before_commit,
+    },
     store::{Changes, Tenant},
     telemetry, version,
 };
 
 /// Publishes events and starts subscriptions. Clones share one publisher.
 ///
-/// Prefer the client `Postrider`. Its method `event_bus` returns this type, for example to publish many events at once.
+/// Prefer the client `Postrider`. Its method `event_bus` returns this type.
 #[derive(Debug, Clone)]
 pub struct EventBus {
     inner: Arc<Inner>,
@@ -41,6 +44,7 @@ pub(super) struct Inner {
     publisher: InstrumentedPublisher,
     /// Publishes dead letters, without middleware.
     plain_publisher: Arc<dyn Publisher>,
+    middleware: Vec<Arc<dyn PublisherMiddleware>>,
     exchange: String,
     watch: Arc<ExchangeWatch>,
     naming: Naming,
@@ -85,7 +89,7 @@ impl EventBus {
     /// Publishes an event and waits until the broker has stored it in the queue of each subscription. Also succeeds
     /// if there is no subscription.
     ///
-    /// After the exchange was deleted, this fails with [`Rejected`](postrider_core::ErrorKind::Rejected) until it is declared
+    /// After the exchange was deleted, this fails with [`Rejected`](ErrorKind::Rejected) until it is declared
     /// again and running subscriptions are bound to it, which takes about 10 seconds.
     ///
     /// Not cancellation safe: if the future is dropped, the event may have been published.
@@ -94,14 +98,14 @@ impl EventBus {
     ///
     /// # Errors
     ///
-    /// [`PublishError`]. After [`ErrorKind::Unknown`](postrider_core::ErrorKind::Unknown) the event may have been
+    /// [`PublishError`]. After [`ErrorKind::Unknown`] the event may have been
     /// published.
     pub async fn publish<E: Event>(&self, event: &E) -> Result<MessageId, PublishError> {
         self.publish_one(EventVariant::of(event), None).await
     }
 
     /// Publishes an event as the consequence of the message of `context`, from which it takes the causation ID and
-    /// the correlation ID. Otherwise like [`publish`](Self::publish).
+    /// the correlation ID. A retry of that handler does not publish it again. Otherwise like [`publish`](Self::publish).
     ///
     /// Prefer `Postrider::publish` on the client that the handler takes as an argument.
     ///
@@ -144,9 +148,9 @@ impl EventBus {
     }
 
     /// Returns changes that publish an event after their commit, through the [outbox](crate::outbox) of a store. Events
-    /// with the same [aggregate ID](Event::aggregate_id) are published in order. The publisher's middleware does not run.
+    /// with the same [aggregate ID](Event::aggregate_id) are published in order.
     ///
-    /// Prefer `Postrider::publish_on_commit`.
+    /// Prefer `Postrider::publish_on_commit`, which can wait, and so also runs the publisher's middleware.
     ///
     /// # Errors
     ///
@@ -169,6 +173,22 @@ impl EventBus {
         event: &E,
     ) -> Result<Changes, PublishError> {
         self.inner.outbox(event, Some(context))
+    }
+
+    /// For `Postrider::publish_on_commit`: as [`outbox_from`](Self::outbox_from), through the publisher's middleware.
+    #[doc(hidden)]
+    pub async fn on_commit<E: Event>(
+        &self,
+        event: &E,
+        cause: Option<&Context>,
+    ) -> Result<Changes, PublishError> {
+        let inner = &*self.inner;
+        let (key, envelope) = inner.keyed_envelope(event, cause)?;
+        let mut changes = Changes::new();
+        for envelope in before_commit(&*inner.transport, &inner.middleware, envelope).await? {
+            changes = changes.and(inner.to_outbox(key.clone(), envelope)?);
+        }
+        Ok(changes)
     }
 
     /// Returns changes that publish a message on the transport of this bus.
@@ -224,7 +244,7 @@ impl EventBus {
         let identity = Identity { aggregate_id, ..self.inner.new_identity() };
         let kind = (event_type.to_owned().into(), version);
         let (id, envelope) = self.inner.named_envelope(kind, data, identity, None)?;
-        self.send(event_type, envelope).await.map(|()| id)
+        self.send(event_type, id, envelope).await
     }
 
     async fn publish_one(
@@ -232,45 +252,101 @@ impl EventBus {
         event: EventVariant<'_>,
         cause: Option<&Context>,
     ) -> Result<MessageId, PublishError> {
-        let identity = self.inner.new_identity();
-        let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
-        self.send(event.event_type(), envelope).await.map(|()| id)
+        let mut identity = self.inner.new_identity();
+        if let Some(cause) = cause {
+            cause.recall_sends().await?;
+        }
+        let outgoing = cause.and_then(|cause| event.outgoing(cause));
+        identity.id = outgoing.as_ref().map_or(identity.id, Outgoing::id);
+        let (mut id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        if !outgoing.as_ref().is_some_and(Outgoing::is_confirmed) {
+            id = self.send(event.event_type(), id, envelope).await?;
+        }
+        outgoing.into_iter().for_each(Outgoing::confirm);
+        Ok(id)
     }
 
-    async fn send(&self, event_type: &str, envelope: Envelope) -> Result<(), PublishError> {
+    /// For `Postrider::publish_with_id`.
+    #[doc(hidden)]
+    pub async fn publish_with_id<S: EventSet>(
+        &self,
+        event: &S,
+        id: &MessageId,
+        cause: Option<&Context>,
+    ) -> Result<(), PublishError> {
+        let id = id.as_str().parse().map_err(|_| {
+            Error::new(ErrorKind::Invalid, "publish", "the ID of an event must be a UUID")
+        })?;
+        let (event, identity) = (event.variant(), Identity { id, ..self.inner.new_identity() });
+        let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        self.send(event.event_type(), id, envelope).await.map(drop)
+    }
+
+    async fn send(
+        &self,
+        event_type: &str,
+        id: MessageId,
+        envelope: Envelope,
+    ) -> Result<MessageId, PublishError> {
         let Inner { watch, publisher, .. } = &*self.inner;
         let published = match watch.check() {
             Ok(()) => publisher.publish(envelope).await.inspect_err(|error| watch.report(error)),
             held => held,
         };
-        Ok(published.map_err(|error| error.with_context("event", event_type.to_owned()))?)
+        published.map_err(|error| {
+            PublishError::of_message(error.with_context("event", event_type.to_owned()), &id)
+        })?;
+        Ok(id)
     }
 
     /// Publishes events in order, without waiting for each confirm, and waits for all confirms at the end.
     ///
     /// Not cancellation safe: if the future is dropped, some events may have been published.
     ///
+    /// Prefer `Postrider::publish_all`.
+    ///
     /// # Errors
     ///
-    /// The first failure. No more events are sent after it, but up to 999 later ones may already have been
-    /// published.
+    /// The first failure. [`PublishError::partly_sent`] shows which events are stored, and has the IDs of all.
     pub async fn publish_all<'a, E: Event>(
         &self,
         events: impl IntoIterator<Item = &'a E, IntoIter: Send>,
     ) -> Result<Vec<MessageId>, PublishError> {
-        let mut ids = Vec::new();
-        let envelopes = events.into_iter().map(|event| {
-            let (id, envelope) = self.inner.envelope(event, self.inner.new_identity(), None)?;
-            self.inner.watch.check()?;
-            ids.push(id);
+        self.publish_list(events.into_iter().collect(), None).await
+    }
+
+    /// For `Postrider::publish_all`.
+    #[doc(hidden)]
+    pub async fn publish_list<E: Event>(
+        &self,
+        events: Vec<&E>,
+        cause: Option<&Context>,
+    ) -> Result<Vec<MessageId>, PublishError> {
+        let inner = &*self.inner;
+        if let Some(cause) = cause {
+            cause.recall_sends().await?;
+        }
+        let contents = events.iter().map(|event| content_of(*event));
+        let bulk = Bulk::new(cause, contents, || inner.transport.env().new_id());
+        let envelopes = bulk.pending().map(|(index, id)| {
+            let time = inner.transport.env().timestamp();
+            let identity = Identity { id, time, aggregate_id: None };
+            let (_id, envelope) = inner.envelope(events[index], identity, cause)?;
+            inner.watch.check()?;
             Ok(envelope)
         });
-        let published = self.inner.publisher.publish_each::<PublishError>(envelopes).await;
+        let mut accepted = 0;
+        let published = inner.publisher.publish_each(envelopes, &mut accepted).await;
         if let Err(PublishError::Transport(error)) = &published {
-            self.inner.watch.report(error);
+            inner.watch.report(error);
         }
-        published.map(|()| ids)
+        bulk.end(accepted, published)
     }
+}
+
+/// Returns what distinguishes an event from the other sends of its handler.
+pub(super) fn content_of<E: Event>(event: &E) -> impl Serialize {
+    ("event", E::TYPE, event.aggregate_id(), event)
 }
 
 impl Inner {
@@ -344,12 +420,25 @@ impl Inner {
         event: &E,
         cause: Option<&Context>,
     ) -> Result<Changes, PublishError> {
+        let (key, envelope) = self.keyed_envelope(event, cause)?;
+        Ok(self.to_outbox(key, envelope)?)
+    }
+
+    /// Also returns the key of the event in the outbox.
+    fn keyed_envelope<E: Event>(
+        &self,
+        event: &E,
+        cause: Option<&Context>,
+    ) -> Result<(String, Envelope), PublishError> {
         let (id, mut envelope) = self.envelope(event, self.new_identity(), cause)?;
         telemetry::write_current(&mut envelope.message);
-        self.mark_undeclared(&mut envelope);
         // Without an aggregate, an event waits for no other.
-        let key = event.aggregate_id().map_or_else(|| id.to_string(), Cow::into_owned);
-        Ok(to_outbox(&*self.transport, self.transport.env(), &self.tenant, key, envelope)?)
+        Ok((event.aggregate_id().map_or_else(|| id.to_string(), Cow::into_owned), envelope))
+    }
+
+    fn to_outbox(&self, key: String, mut envelope: Envelope) -> Result<Changes> {
+        self.mark_undeclared(&mut envelope);
+        to_outbox(&*self.transport, self.transport.env(), &self.tenant, key, envelope)
     }
 
     /// Lets the relay declare the exchange, if this bus only fills the outbox.
@@ -433,6 +522,7 @@ impl EventBusBuilder {
                 transport: self.transport,
                 publisher,
                 plain_publisher,
+                middleware: self.middleware,
                 exchange,
                 naming,
                 codec,

@@ -164,13 +164,13 @@ impl OrderedHandler {
     async fn handle_again(&self, key: &str, letter: &DeadMessage, info: &DeliveryInfo) -> Outcome {
         let queue = || Address::queue(info.queue.to_string());
         let address = letter.origin_address().unwrap_or_else(queue);
-        let envelope = Arc::new(Envelope::new(address, letter.original()));
+        let mut envelope = Arc::new(Envelope::new(address, letter.original()));
         let mut delivery = DeliveryInfo::first(Arc::clone(&info.queue));
         delivery.redelivered = true;
         let system = &self.runner.counters.system;
         let span =
             telemetry::delivery_span(system, self.runner.process.span_kind(), &envelope, &delivery);
-        let outcome = match self.attempt(&envelope, delivery).instrument(span.clone()).await {
+        let outcome = match self.attempt(&mut envelope, delivery).instrument(span.clone()).await {
             Some(Ok(())) => Outcome::Acked,
             Some(Err((error, _))) => {
                 span.in_scope(|| {

@@ -86,6 +86,7 @@ impl OrderedHandler {
             let error = HandlerError::internal(why).with_code(codes::DELIVERY_LIMIT);
             return self.dead_letter(envelope, &info, &error).await;
         }
+        let envelope = &mut Arc::clone(envelope);
         match self.attempt(envelope, info).await? {
             Ok(()) => Some(Outcome::Acked),
             Err((error, info)) => self.dead_letter(envelope, &info, &error).await,
@@ -98,7 +99,7 @@ impl OrderedHandler {
 
     pub(super) async fn attempt(
         &self,
-        envelope: &Arc<Envelope>,
+        envelope: &mut Arc<Envelope>,
         mut info: DeliveryInfo,
     ) -> Option<Result<(), (HandlerError, DeliveryInfo)>> {
         let (consumer, message) = ((&*self.runner, &*self.scope), (envelope, &mut info));

@@ -128,6 +128,7 @@ impl RpcClient {
         P: Serialize + ?Sized,
         R: DeserializeOwned + Send + 'static,
     {
+        let options = options.with_input(params);
         let prepared = self.inner.call(service, method, &options).and_then(|call| {
             let request = self.inner.request(&call, params, &options)?;
             Ok((call.into_owned(), request))

@@ -1,8 +1,14 @@
 use std::{borrow::Cow, time::Duration};
 
 use postrider_core::{HeaderValue, Headers, clamp_setting};
+use serde::Serialize;
 
-use crate::{consumer::Context, version};
+use crate::{
+    codec::fingerprint,
+    consumer::{Context, Outgoing},
+    message::headers,
+    version,
+};
 
 /// Longer timeouts are reduced to it.
 pub(super) const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -54,6 +60,8 @@ impl CallOptions {
 
     /// Sets [`idempotency_key`](Self::idempotency_key). Clients with the same name share their
     /// keys.
+    ///
+    /// A key that was used with another input, or for another entity, is refused with [`KEY_REUSED`](crate::codes::KEY_REUSED).
     #[must_use]
     pub fn with_idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.idempotency_key = Some(key.into());
@@ -74,6 +82,24 @@ impl CallOptions {
     pub(crate) fn with_version(mut self, version: u32) -> Self {
         version::header::write(&mut self.headers, version);
         self
+    }
+
+    /// Lets the server compare the input with that of an earlier request with the same key.
+    pub(crate) fn with_input<P: Serialize + ?Sized>(mut self, input: &P) -> Self {
+        let key = self.idempotency_key.as_deref();
+        if let Some(hash) = key.and_then(|key| fingerprint(key.as_bytes(), input)) {
+            self.headers.set(headers::FINGERPRINT, hash.simple().to_string());
+        }
+        self
+    }
+
+    /// Gives the command of a handler the same key in each run of that handler, unless it has one.
+    pub(crate) fn derive_key(&mut self, command: &impl Serialize) -> Option<Outgoing> {
+        let parent = self.parent.as_ref().filter(|_| self.idempotency_key.is_none())?;
+        let outgoing = parent.outgoing(&("command", &self.headers, command))?;
+        self.idempotency_key = Some(outgoing.key().to_string());
+        self.headers.set(headers::DERIVED_KEY, true);
+        Some(outgoing)
     }
 
     pub(super) fn effective_timeout(&self, default: Duration) -> Duration {

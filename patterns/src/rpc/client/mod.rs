@@ -125,10 +125,24 @@ impl RpcClient {
         P: Serialize + Sync + ?Sized,
         R: DeserializeOwned,
     {
-        let inner = &*self.inner;
+        let (inner, options) = (&*self.inner, options.with_input(params));
         let call = inner.call(service, method, &options)?;
         let request = inner.request(&call, params, &options)?;
         inner.request_reply(&call, request, options.parent.as_ref(), wire::decode_reply).await
+    }
+
+    /// As [`call_named`](Self::call_named), but the input is not compared with that of an earlier call. A repair or a new
+    /// release may change the input of a saga's step.
+    pub(crate) async fn call_step<P: Serialize + Sync, R: DeserializeOwned>(
+        &self,
+        service: &str,
+        method: &str,
+        params: &P,
+        options: CallOptions,
+    ) -> Result<R, RpcError> {
+        let call = self.inner.call(service, method, &options)?;
+        let request = self.inner.request(&call, params, &options)?;
+        self.inner.request_reply(&call, request, options.parent.as_ref(), wire::decode_reply).await
     }
 
     /// Prevents an earlier call from being handled later, for example after a timeout. Returns whether it may have been

@@ -4,7 +4,7 @@ use postrider_core::Headers;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{aggregate_mark, method::encode};
+use super::{method::encode, request_mark};
 use crate::{
     background::{CommitCount, Conflicts},
     codec::{Body, Codec},
@@ -52,7 +52,7 @@ impl Completion {
         let encode = |format: Format| {
             let mut headers = Headers::new();
             version::header::write(&mut headers, format.version);
-            aggregate_mark::write(&mut headers, &self.context);
+            request_mark::write(&mut headers, &self.context);
             encode(format, &self.context, reply).map(|body| (body, headers))
         };
         complete(self.context.reply_format().map(encode).transpose()?)?.ok_or_else(claim_lost)
@@ -186,6 +186,7 @@ where
     };
     loop {
         context.set_committing(false);
+        context.restart_sends();
         let joins = key.map(|_| Joins::default());
         let (outcome, commits) = Joins::run(joins.as_ref(), &run).await;
         let is_conflict = |error: &HandlerError| error.class() == ErrorClass::Conflict;

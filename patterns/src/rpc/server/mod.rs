@@ -3,11 +3,11 @@
 //! need no list of servers.
 
 mod active_calls;
-mod aggregate_mark;
 mod completion;
 mod method;
 mod processor;
 mod reply_publisher;
+mod request_mark;
 mod silent_callers;
 mod stream_sender;
 mod withdraw;
@@ -31,8 +31,8 @@ use super::{Request, bus::Bus, check_limits, control::Instance, unconfirmed, wit
 use crate::{
     background::spawn_until,
     consumer::{
-        ConsumerPlan, Context, Counters, DeadLetterWriter, Middleware, MiddlewareStack,
-        RequestQueue, Runner, Running, Settings, request_queue,
+        ConsumerPlan, Context, Counters, DeadLetterWriter, FailedRequests, Middleware,
+        MiddlewareStack, RequestQueue, Runner, Running, Settings, request_queue,
     },
     error::HandlerError,
     idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
@@ -82,6 +82,9 @@ pub struct RpcServer {
     retention: Option<Duration>,
     methods: HandlerTable<Method>,
     duplicates: Vec<String>,
+    /// A method whose stored replies must reach all servers, unless memory was chosen.
+    idempotent_method: Option<&'static str>,
+    is_memory_chosen: bool,
     middleware: MiddlewareStack,
 }
 
@@ -106,6 +109,8 @@ impl RpcServer {
             retention: None,
             methods: HandlerTable::new(),
             duplicates: Vec::new(),
+            idempotent_method: None,
+            is_memory_chosen: false,
             middleware: MiddlewareStack::default(),
         }
     }
@@ -119,6 +124,9 @@ impl RpcServer {
     {
         let versions = Versions::of_request();
         let mut accepts = Accepts::of(versions);
+        if R::IDEMPOTENT && self.bus != Some(Bus::Queries) {
+            self.idempotent_method = Some(R::METHOD);
+        }
         accepts.has_entity = R::ENTITY_TYPE.is_some();
         if accepts.has_entity {
             self.settings.min_default_prefetch = ENTITY_PREFETCH;
@@ -187,7 +195,8 @@ impl RpcServer {
 
     /// Keeps the replies to [idempotent](crate::CallOptions::idempotent) requests in a durable store, by default for
     /// [a week](Self::idempotency_retention). All servers of the service must use the same store. Each [`Tenant`] has its own
-    /// replies. Default: each server keeps them in memory, in an [`InMemoryIdempotencyStore`].
+    /// replies. Default: each server keeps them in memory. One with an [idempotent](Request::IDEMPOTENT) method does not start
+    /// then, unless you [choose that](Self::idempotent_in_memory).
     ///
     /// A repeated request receives the stored reply, also after a crash. Errors are stored if they are not
     /// [retryable](crate::ErrorClass::is_retryable). Requests for a stream or to all servers are always handled.
@@ -196,6 +205,13 @@ impl RpcServer {
     /// effects together with the reply: see [`Context::completion`].
     pub fn idempotent_with(mut self, store: &Arc<dyn Store>) -> Self {
         self.store = Some(Arc::clone(store));
+        self
+    }
+
+    /// Lets a server with [idempotent](Request::IDEMPOTENT) methods start without a store. It keeps their replies in an
+    /// [`InMemoryIdempotencyStore`], so a repeat is handled again by another server, or after a restart.
+    pub const fn idempotent_in_memory(mut self) -> Self {
+        self.is_memory_chosen = true;
         self
     }
 
@@ -425,7 +441,9 @@ impl RpcServer {
         let defaults = Defaults::of(transport);
         self.check(&defaults)?;
         let Defaults { naming, limits, middleware, .. } = &defaults;
-        let durable_keys = self.durable_keys(transport);
+        self.check_store()?;
+        let (durable_keys, failed_requests) =
+            (self.durable_keys(transport), self.failed_requests(transport));
         self.idempotency_store = match &durable_keys {
             Some(keys) => Some(Arc::new(keys.clone())),
             None => self.idempotency_store.map(|store| of_tenant(store, &Tenant::of(transport))),
@@ -489,6 +507,7 @@ impl RpcServer {
             replies,
             idempotency_store,
             durable_keys,
+            failed_requests,
             calls,
             instance,
             clock_tolerance: self.clock_tolerance,
@@ -510,6 +529,30 @@ impl RpcServer {
             Some(retention) => keys.with_retention(retention),
             None => keys,
         })
+    }
+
+    fn failed_requests(&self, transport: &Arc<dyn Transport>) -> Arc<FailedRequests> {
+        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+        let default = if self.store.is_some() { 7 * DAY } else { DAY };
+        let retention = self.retention.map_or(default, |time| time.min(default));
+        let (tenant, env) = (Tenant::of(transport), transport.env().clone());
+        Arc::new(FailedRequests::new(self.store.clone(), tenant, env, retention))
+    }
+
+    /// Not a part of the plan, which needs no store.
+    fn check_store(&self) -> Result<()> {
+        let has_store = self.store.is_some() || self.idempotency_store.is_some();
+        let Some(method) = self.idempotent_method.filter(|_| !has_store && !self.is_memory_chosen)
+        else {
+            return Ok(());
+        };
+        let why = format!(
+            "'{method}' is idempotent, but the server has no store, so another server would handle a repeat again; give the \
+             client a store or set `idempotent_with`, or accept that with `idempotent_in_memory`"
+        );
+        Err(Error::new(ErrorKind::Invalid, "start", why)
+            .with_context("service", self.service.clone()))
     }
 
     fn keys_in_memory(&self) -> Arc<dyn IdempotencyStore> {

@@ -9,18 +9,18 @@ use tracing::Span;
 
 use super::{
     active_calls::{ActiveCalls, CallGuard},
-    aggregate_mark,
     completion::retry_conflicts,
     method::{Handler, Items, Method},
     reply_publisher::ReplyPublisher,
+    request_mark,
     stream_sender::{StreamOutcome, StreamSender},
 };
 use crate::{
     background::query_scope,
     codec::{Body, Codec, CodecError},
     consumer::{
-        AttemptTimer, Context, Count, Disposition, Format, KeySource, MiddlewareStack, Process,
-        Received, catch_panic,
+        AttemptTimer, Context, Count, Disposition, FailedRequests, Format, KeySource,
+        MiddlewareStack, Process, Received, catch_panic,
     },
     error::{ErrorClass, HandlerError, codes},
     idempotency::{
@@ -49,6 +49,7 @@ pub(super) struct Processor {
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     /// The same store, if it is durable.
     pub(super) durable_keys: Option<DurableIdempotencyStore>,
+    pub(super) failed_requests: Arc<FailedRequests>,
     pub(super) calls: Arc<ActiveCalls>,
     pub(super) instance: Instance,
     pub(super) clock_tolerance: Duration,
@@ -92,6 +93,7 @@ impl Process for Processor {
         }
         let (accepts, method) = match self.method(&request) {
             Ok(found) => found,
+            Err(error) if self.is_unheard(&request) => return Disposition::DeadLetter(error),
             Err(error) => return self.reply(&request, Err(&error)).await,
         };
         let key_by = |rule| self.idempotency_key(&request, accepts.first_name(), rule);
@@ -100,12 +102,14 @@ impl Process for Processor {
         let (envelope, env) = (Arc::clone(envelope), self.replies.env.clone());
         let is_atomic = accepts.is_atomic;
         let claim = key.map(|key| Claim { is_atomic, ..Claim::new(key, env.new_id()) });
-        let keys = self.durable_keys.as_ref().filter(|_| matches!(method, Method::Unary(_)));
+        let is_unary = matches!(method, Method::Unary(_));
+        let keys = self.durable_keys.as_ref().filter(|_| is_unary);
         let source =
             keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));
         let context = Context::new(envelope, info.clone(), env, abort)
             .with_deadline(deadline)
             .with_idempotency_key(lasting_key.map(IdempotencyKey::as_uuid))
+            .of_request(key.and(is_unary.then_some(&self.failed_requests)))
             .with_reply_format(format)
             .with_key_source(source);
         let call = match format.bus {
@@ -209,6 +213,13 @@ impl Processor {
         Some(ttl.map_or(deadline, |ttl| deadline.min(add(self.replies.env.timestamp(), ttl))))
     }
 
+    /// Whether nothing would receive the error of a request. One to all servers has no queue to which it could be redriven.
+    fn is_unheard(&self, request: &Request<'_>) -> bool {
+        let has_receiver =
+            request.message.reply_to.is_some() || self.replies.result_exchange.is_some();
+        !has_receiver && !request.is_broadcast
+    }
+
     /// Replies with an error if there is a reply address, and dead-letters the request.
     async fn reject_undecodable(&self, request: &Message, error: HandlerError) -> Disposition {
         let Some(reply) = self.replies.encode(Codec::Json, Err(&error)) else {
@@ -265,10 +276,29 @@ impl Run<'_> {
         self.received.abort.is_cancelled() && !self.call.is_cancelled()
     }
 
-    /// Keeps a request whose sender would not learn of an outage, and so could not repeat it.
-    fn wait_for_outage(&self, error: Option<&HandlerError>) -> Option<Disposition> {
-        let error = error.filter(|it| it.is_outage() && self.request.message.reply_to.is_none())?;
-        Some(Disposition::Outage(error.clone()))
+    /// Keeps a request whose sender would not learn of its failure, and so could not repeat it. A rejection is its result.
+    fn keep_unheard(&self, error: Option<&HandlerError>) -> Option<Disposition> {
+        let error = error.filter(|_| self.request.message.reply_to.is_none())?;
+        if error.is_outage() {
+            return Some(Disposition::Outage(error.clone()));
+        }
+        let is_settled = error.class() == ErrorClass::Rejected || self.call.is_cancelled();
+        (self.server.is_unheard(&self.request) && !is_settled)
+            .then(|| Disposition::DeadLetter(error.clone()))
+    }
+
+    /// Lets a repeat of a failed request skip what its handler has sent. Call it while the key is claimed.
+    async fn keep_progress(&self, progress: String) {
+        /// The caller waits for its error, whose cause may be the store.
+        const MAX_TIME: Duration = Duration::from_secs(1);
+
+        let Some(key) = self.context.idempotency_key() else { return };
+        let time = self.context.time_to_reply().filter(|time| !time.is_zero());
+        let time = time.map_or(MAX_TIME, |time| time.min(MAX_TIME));
+        let written = timeout(time, self.server.failed_requests.write(key, progress)).await;
+        if !matches!(written, Ok(Ok(()))) {
+            tracing::warn!("sends of a failed request not stored; a repeat will send them again");
+        }
     }
 
     fn must_release<T>(&self, outcome: &Result<T, HandlerError>) -> bool {
@@ -283,8 +313,8 @@ impl Run<'_> {
         if self.must_release(&outcome) {
             return Disposition::Release;
         }
-        if let Some(wait) = self.wait_for_outage(outcome.as_ref().err()) {
-            return wait;
+        if let Some(kept) = self.keep_unheard(outcome.as_ref().err()) {
+            return kept;
         }
         self.publish(self.encode(outcome.as_ref())).await
     }
@@ -313,8 +343,8 @@ impl Run<'_> {
             Ok(None) => {}
             Ok(Some(stored)) => return self.replay(stored).await,
             Err(error) => {
-                return match self.wait_for_outage(Some(&error)) {
-                    Some(wait) => wait,
+                return match self.keep_unheard(Some(&error)) {
+                    Some(kept) => kept,
                     None => self.publish(self.encode(Err(&error))).await,
                 };
             }
@@ -322,6 +352,9 @@ impl Run<'_> {
         // A renewal would conflict with the transaction of the handler.
         let is_committing = || self.context.is_committing();
         let outcome = claim.run_with_pauses(self.run(handler), is_committing).await;
+        if let Some(progress) = self.context.end_sends(outcome.as_ref().err()) {
+            Box::pin(self.keep_progress(progress)).await;
+        }
         if outcome.is_err()
             && is_committing()
             && let Ok(ClaimStatus::Completed(Some(stored))) = claim.try_acquire().await
@@ -336,11 +369,13 @@ impl Run<'_> {
             return Disposition::Release;
         }
         let error = outcome.as_ref().err();
-        if let Some(wait) = self.wait_for_outage(error) {
-            return wait;
+        if let Some(kept) = self.keep_unheard(error) {
+            return kept;
         }
         let reply = self.encode(outcome.as_ref());
-        let is_final = error.is_none_or(|error| !error.class().is_retryable());
+        // The sender cannot choose another key after the cause of a refusal is gone.
+        let is_derived = self.request.message.headers.get(headers::DERIVED_KEY).is_some();
+        let is_final = error.is_none_or(|error| !error.class().is_retryable() && !is_derived);
         match reply {
             Some(reply) if is_final => self.store_and_publish(claim, reply).await,
             reply => {
@@ -356,7 +391,7 @@ impl Run<'_> {
         let content_type = reply.content_type.as_deref().unwrap_or_default();
         let mut stored = StoredReply::new(content_type, reply.body.clone(), reply.headers.clone());
         version::header::write(&mut stored.headers, self.request.format.version);
-        aggregate_mark::write(&mut stored.headers, self.context);
+        request_mark::write(&mut stored.headers, self.context);
         let mut storing = pin!(async move {
             if let Err(error) = claim.complete(Some(stored)).await {
                 tracing::error!(
@@ -377,7 +412,7 @@ impl Run<'_> {
 
     async fn replay(&self, mut stored: StoredReply) -> Disposition {
         self.server.count(Count::Replayed);
-        if let Err(error) = aggregate_mark::check(&mut stored.headers, self.context) {
+        if let Err(error) = request_mark::check(&mut stored.headers, self.context) {
             return self.publish(self.encode(Err(&error))).await;
         }
         let first = version::header::read(&stored.headers).ok().flatten().unwrap_or(1);

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     codec::from_json_value,
-    consumer::Context,
+    consumer::{Context, Outgoing},
     error::SagaError,
     saga::{
         format::{InboxMessage, SagaInfo, SignalMessage, inbox, storage},
@@ -245,9 +245,10 @@ impl<I: SagaInput> SagaRef<I> {
     ///
     /// See [`SagaRef`].
     pub async fn signal<S: Signal>(&self, signal: &S) -> Result<()> {
-        let message = self.message(signal)?;
+        let mut message = self.message(signal)?;
+        let outgoing = self.derive_key(signal, &mut message);
         let delivered = self.client()?.deliver_signals(self.id.as_str(), Some(&message)).await;
-        delivered.map(drop).map_err(taken_id)
+        delivered.map(|_| outgoing.into_iter().for_each(Outgoing::finish)).map_err(taken_id)
     }
 
     /// Sends a signal, and waits without a time limit until the saga has read and answered it.
@@ -261,9 +262,11 @@ impl<I: SagaInput> SagaRef<I> {
     /// - [`SagaError::Other`] with the errors of [`SagaRef`], or if the service in this process stops
     pub async fn ask<S: Signal>(&self, signal: &S) -> Result<S::Reply, SagaError> {
         let (client, mut message) = (self.client()?, self.message(signal)?);
+        let outgoing = self.derive_key(signal, &mut message);
         message.key.get_or_insert_with(|| client.env().new_id().to_string());
         let delivered =
             client.deliver_signals(self.id.as_str(), Some(&message)).await.map_err(taken_id)?;
+        outgoing.into_iter().for_each(Outgoing::finish);
         let id = delivered.restart.as_deref().unwrap_or(self.id.as_str());
         let waiting = client.reply(id, delivered.receipt.unwrap_or_default());
         within_handler(self.handler.as_ref(), waiting).await
@@ -312,6 +315,14 @@ impl<I: SagaInput> SagaRef<I> {
             key,
             ..client.message(self.id.as_str(), S::NAME, signal)?
         })
+    }
+
+    /// Gives the signal of a handler the same key in each run of that handler, unless it has one.
+    fn derive_key<S: Signal>(&self, signal: &S, message: &mut SignalMessage) -> Option<Outgoing> {
+        let handler = self.handler.as_ref().filter(|_| message.key.is_none())?;
+        let outgoing = handler.outgoing(&("signal", self.id.as_str(), S::NAME, signal))?;
+        message.key = Some(outgoing.key().to_string());
+        Some(outgoing)
     }
 
     fn client(&self) -> Result<&SagaClient> {

@@ -68,6 +68,7 @@ struct Inner {
     checkpoint: Mutex<Option<Bytes>>,
     /// That of this attempt.
     error: Mutex<Option<HandlerError>>,
+    progress: Mutex<Option<String>>,
     is_settled: AtomicBool,
     is_withdrawn: AtomicBool,
     is_duplicate: Arc<AtomicBool>,
@@ -130,6 +131,7 @@ impl Run {
             failures: received.info.failures,
             checkpoint: Mutex::default(),
             error: Mutex::default(),
+            progress: Mutex::default(),
             is_settled: AtomicBool::new(false),
             is_withdrawn: AtomicBool::new(false),
             is_duplicate: Arc::default(),
@@ -174,7 +176,11 @@ impl Run {
     /// Returns a message that can take the place of the delivered one, with this number of failures.
     pub(super) fn successor(&self, failures: u32) -> Envelope {
         let Inner { envelope, queue, shared, .. } = &*self.0;
-        let headers = Headers::from_iter((failures > 0).then_some((headers::RETRIES, failures)));
+        let mut headers =
+            Headers::from_iter((failures > 0).then_some((headers::RETRIES, failures)));
+        if let Some(progress) = lock(&self.0.progress).clone() {
+            headers.set(headers::PROGRESS, progress);
+        }
         let broker = shared.republisher.transport.capabilities();
         envelope.message.republished_to_queue(queue, &envelope.address, headers, broker)
     }
@@ -392,7 +398,8 @@ impl StoredRun for Inner {
         if self.wait.is_stopping() { Err(HandlerError::postpone(Duration::ZERO)) } else { Ok(()) }
     }
 
-    fn note_failure(&self, error: &HandlerError) {
+    fn note_failure(&self, error: &HandlerError, progress: Option<&str>) {
+        *lock(&self.progress) = progress.map(str::to_owned);
         *lock(&self.error) = Some(error.clone());
     }
 }

@@ -56,7 +56,7 @@ async fn an_id_counts_once_and_only_for_its_entity() {
     assert_eq!(try_join_all(repeats).await.unwrap(), [5, 5, 5]);
     let error = post.send_with("8", &Book(5), with_id("a")).await.unwrap_err();
     assert!(
-        error.class() == ErrorClass::Invalid && error.to_string().contains("another entity"),
+        error.code() == codes::KEY_REUSED && error.to_string().contains("another entity"),
         "{error}"
     );
     assert_eq!(post.send("", &Book(5)).await.unwrap_err().class(), ErrorClass::Invalid);

@@ -78,7 +78,7 @@ impl Service {
     }
 
     pub(super) fn server() -> RpcServer {
-        RpcServer::new(MATH)
+        RpcServer::new(MATH).idempotent_in_memory()
     }
 
     /// Adds the names of this service to the options of a transport.

@@ -201,7 +201,7 @@ impl StepRunner {
         let client = self.channels.client()?;
         let Some((aggregate_id, data)) = call.as_command() else {
             return client
-                .call_named(&call.service, &call.method, &Either::of_json(&call.params), options)
+                .call_step(&call.service, &call.method, &Either::of_json(&call.params), options)
                 .await;
         };
         self.declare_commands().await?;

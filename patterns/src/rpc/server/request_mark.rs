@@ -1,0 +1,63 @@
+//! Refuses a request if its idempotency key was used for other work. It would otherwise receive the stored reply for that.
+
+use postrider_core::{HeaderValue, Headers};
+
+use crate::{
+    consumer::Context,
+    error::{HandlerError, codes},
+    message::{derived_id, headers},
+    rpc::Bus,
+    version,
+};
+
+/// In a stored reply: a hash of the entity's ID. The ID itself may be long, or personal data.
+const TARGET: &str = "postrider-target";
+
+/// Marks a reply that is about to be stored.
+pub(super) fn write(stored: &mut Headers, context: &Context) {
+    if let Some(target) = target(context) {
+        stored.set(TARGET, target);
+    }
+    if let Some(input) = input(context) {
+        stored.set(headers::FINGERPRINT, input.to_owned());
+    }
+}
+
+/// Removes the marks from a stored reply, and fails if that is the reply for another entity or input.
+pub(super) fn check(stored: &mut Headers, context: &Context) -> Result<(), HandlerError> {
+    let mut differs = |name, own: Option<&str>| {
+        let first = stored.remove(name);
+        first.as_ref().and_then(HeaderValue::as_text).zip(own).is_some_and(|(a, b)| a != b)
+    };
+    let has_other_target = differs(TARGET, target(context).as_deref());
+    let has_other_input = differs(headers::FINGERPRINT, input(context));
+    // Another version has other fields for the same input.
+    let version = version::header::read(stored).ok().flatten().unwrap_or(1);
+    let has_same_version = context.reply_format().is_some_and(|it| it.version == version);
+    let other = match (has_other_target, has_other_input && has_same_version) {
+        (true, _) => "for another entity",
+        (_, true) => "with another input",
+        _ => return Ok(()),
+    };
+    let why = format!(
+        "the request was not handled, because its idempotency key was used {other}; give each request its own key, and repeat \
+         it unchanged"
+    );
+    Err(HandlerError::rejected(codes::KEY_REUSED, why))
+}
+
+fn target(context: &Context) -> Option<String> {
+    context.reply_format().filter(|format| format.bus == Some(Bus::Commands))?;
+    let aggregate_id = context.command().ok()?.aggregate_id;
+    Some(derived_id([aggregate_id.as_bytes()]).simple().to_string())
+}
+
+fn input(context: &Context) -> Option<&str> {
+    const MAX_BYTES: usize = 64;
+    context
+        .message()
+        .headers
+        .get(headers::FINGERPRINT)?
+        .as_text()
+        .filter(|it| it.len() <= MAX_BYTES)
+}
