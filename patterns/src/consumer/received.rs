@@ -1,7 +1,7 @@
 use std::{
     any::Any,
     pin::pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     task::Poll,
     time::Duration,
 };
@@ -33,7 +33,8 @@ pub(crate) struct Received<'a> {
     pub(crate) direct_arrival: Option<(Instant, Duration)>,
     /// When it has last waited in a middleware, which does not count as the time of its handler.
     pub(super) last_wait: &'a LastWait,
-
+    /// What a failed attempt leaves for the next one.
+    pub(super) progress: OnceLock<String>,
     pub(super) slot: Option<&'a Slot>,
 }
 

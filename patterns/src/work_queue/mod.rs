@@ -85,6 +85,7 @@ mod handler;
 mod held_keys;
 mod limit;
 mod listeners;
+mod once;
 mod options;
 mod processor;
 mod queue;
