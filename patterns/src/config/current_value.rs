@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -12,6 +13,7 @@ use tokio::sync::watch;
 
 use super::{
     ConfigStats, Rejection, Versioned,
+    history::Entry,
     wire::{self, Version},
 };
 use crate::{codec::Codec, error::shorten};
@@ -97,7 +99,7 @@ impl<T: DeserializeOwned> CurrentValue<T> {
         }
         let version = version_id.version;
         self.seen = Some(version_id);
-        match self.decode_and_check(message) {
+        match self.decode_and_check(message.content_type.as_deref(), &message.body) {
             Ok(value) => {
                 let mut state = self.state.lock();
                 state.0.applied += 1;
@@ -107,19 +109,41 @@ impl<T: DeserializeOwned> CurrentValue<T> {
                 Outcome::Applied
             }
             Err(reason) => {
-                let reason = shorten(&reason).to_owned();
-                tracing::warn!(version, reason, "configuration value rejected");
-                let mut state = self.state.lock();
-                state.0.rejected += 1;
-                state.1 = Some(Rejection { version, reason });
+                self.reject(version, &reason);
                 Outcome::Rejected
             }
         }
     }
 
-    fn decode_and_check(&self, message: &Message) -> Result<T, String> {
-        let content_type = message.content_type.as_deref();
-        let value: T = Codec::decode_within(content_type, &message.body, wire::VALUES)
+    pub(super) fn reject(&self, version: u64, reason: &str) {
+        let reason = shorten(reason).to_owned();
+        tracing::warn!(version, reason, "configuration value rejected");
+        let mut state = self.state.lock();
+        state.0.rejected += 1;
+        state.1 = Some(Rejection { version, reason });
+    }
+
+    /// Returns the versions between the one in use and a rejected one. A malformed value may be later than all.
+    pub(super) fn missed(&self) -> Range<u64> {
+        let rejected = self.seen.as_ref().map_or(u64::MAX, |seen| seen.version);
+        self.version().unwrap_or(0) + 1..self.rejection().map_or(0, |_| rejected)
+    }
+
+    /// Applies the newest valid value that was [missed](Self::missed). The rejection stays.
+    pub(super) fn fall_back(&self, history: &[Entry]) {
+        let missed = self.missed();
+        let valid = history.iter().filter(|it| missed.contains(&it.version)).find_map(|entry| {
+            let value = self.decode_and_check(entry.content_type.as_deref(), &entry.body()?);
+            Some(Versioned { version: entry.version, value: value.ok()? })
+        });
+        if let Some(valid) = valid {
+            self.state.lock().0.applied += 1;
+            self.values.send_replace(Some(Arc::new(valid)));
+        }
+    }
+
+    fn decode_and_check(&self, content_type: Option<&str>, body: &[u8]) -> Result<T, String> {
+        let value: T = Codec::decode_within(content_type, body, wire::VALUES)
             .map_err(|error| error.to_string())?;
         let check = || self.checks.iter().try_for_each(|check| check(&value));
         match catch_unwind(AssertUnwindSafe(check)) {

@@ -6,8 +6,8 @@
 //! - The broker retains the last value for instances that start later, also while a node of its cluster is down.
 //! - Each published value increases the version by one, and readers ignore older versions.
 //!   [`publish_if`](ConfigPublisher::publish_if) publishes only if the current version is the expected one.
-//! - Readers reject values that cannot be decoded or fail a check, and keep the old value. The publisher sees the
-//!   reason in [`reports`](ConfigPublisher::reports).
+//! - Readers reject values that cannot be decoded or fail a check, and use the last valid one, also if they start
+//!   later. The publisher sees the reason in [`reports`](ConfigPublisher::reports).
 //!
 //! Do not publish secrets: every client with access to the exchange can read them.
 //!
@@ -58,6 +58,7 @@
 
 mod current_value;
 mod error;
+mod history;
 mod instance_reports;
 mod peek;
 mod publish_lock;

@@ -5,12 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use postrider_core::{
-    ConsumerOptions, Delivery, Envelope, Error, ErrorKind, Escaped, Result, Transport,
-};
+use postrider_core::{ConsumerOptions, Delivery, Envelope, Error, ErrorKind, Result, Transport};
 use tokio::time::timeout;
 
-use super::wire::Version;
+use super::{Rejection, wire::Version};
 
 /// Time without a delivery before the message count is read. The count alone is not reliable, because a message that
 /// another reader has just returned is briefly missing.
@@ -28,6 +26,8 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) enum Peeked {
     Message(Arc<Envelope>),
+    /// Its headers cannot be trusted, so it has no version. The next published value replaces it.
+    Malformed(Rejection),
     Empty,
     Missing,
     /// Other readers may hold a value.
@@ -51,7 +51,7 @@ impl Peeked {
     }
 
     pub(super) const fn is_known(&self) -> bool {
-        matches!(self, Self::Message(_) | Self::Empty | Self::Missing)
+        matches!(self, Self::Message(_) | Self::Malformed(_) | Self::Empty | Self::Missing)
     }
 }
 
@@ -79,12 +79,9 @@ pub(super) async fn peek(transport: &Arc<dyn Transport>, retained_queue: &str) -
                 drop(consumer);
                 delivery.release();
                 if let Some(reason) = malformed {
-                    // The next published value replaces it.
-                    tracing::warn!(
-                        queue = retained_queue, reason = %Escaped(&reason),
-                        "malformed configuration value ignored"
-                    );
-                    return Ok(Peeked::Empty);
+                    let version = Version::of(&envelope.message).map_or(0, |it| it.version);
+                    let reason = format!("the message is malformed: {reason}");
+                    return Ok(Peeked::Malformed(Rejection { version, reason }));
                 }
                 return Ok(Peeked::Message(envelope));
             }

@@ -9,7 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use postrider_core::{Error, ErrorKind, Publisher, PublisherOptions, Result, Transport};
+use postrider_core::{
+    Envelope, Error, ErrorKind, Escaped, Message, Publisher, PublisherOptions, Result, Transport,
+};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::{Mutex, watch},
@@ -143,6 +145,10 @@ impl<T: Serialize + DeserializeOwned> ConfigPublisher<T> {
     pub async fn current(&self) -> Result<Option<Versioned<T>>, ConfigError> {
         let contents = self.inner.retained.read(Role::Publisher).await?;
         contents.check_complete()?;
+        if let Some(malformed) = contents.malformed() {
+            let why = format!("{}; publish a valid value", malformed.reason);
+            return Err(Error::new(ErrorKind::Invalid, "config", why).into());
+        }
         let Some(retained) = contents.latest() else { return Ok(None) };
         let Some(version_id) = Version::of(&retained.message) else { return Ok(None) };
         let content_type = retained.message.content_type.as_deref();
@@ -174,6 +180,13 @@ impl<T: Serialize + DeserializeOwned> ConfigPublisher<T> {
     }
 }
 
+/// A value that was published.
+struct Update {
+    version: u64,
+    previous: Option<Arc<Envelope>>,
+    value: Message,
+}
+
 impl Inner {
     async fn request_reports(&self) -> Result<()> {
         self.instance_reports.clear();
@@ -193,8 +206,19 @@ impl Inner {
         let lock = PublishLock::acquire(&self.transport, &*self.publisher, &self.setting, deadline)
             .await?;
         let updated = timeout(UPDATE_TIMEOUT, self.publish_locked(body, codec, expected)).await;
+        if let Ok(Ok(Update { previous, value, .. })) = &updated
+            && let previous = previous.as_ref().map(|envelope| &envelope.message)
+            && let Err(error) =
+                self.retained.add_to_history(&*self.publisher, previous, value).await
+        {
+            // The value is published, so the call must not fail. The next update adds it.
+            tracing::warn!(
+                queue = self.setting.history_queue(), error = %Escaped(&error),
+                "value not added to the history of its setting"
+            );
+        }
         lock.release().await;
-        updated.unwrap_or_else(|_elapsed| Err(unknown("the update timed out").into()))
+        Ok(updated.map_err(|_elapsed| unknown("the update timed out"))??.version)
     }
 
     async fn publish_locked(
@@ -202,7 +226,7 @@ impl Inner {
         body: Bytes,
         codec: Codec,
         expected: Option<u64>,
-    ) -> Result<u64, ConfigError> {
+    ) -> Result<Update, ConfigError> {
         let contents = self.retained.read(Role::Publisher).await?;
         contents.check_complete()?;
         let current = self.current_version(&contents).await?;
@@ -218,9 +242,9 @@ impl Inner {
         let version = version_id.version;
         let value = self.setting.value(body, codec, &version_id, env.timestamp());
         self.retained.declare_replicated(&contents).await;
-        self.retained.store(&*self.publisher, value, &contents).await?;
+        self.retained.store(&*self.publisher, value.clone(), &contents).await?;
         self.highest_seen.fetch_max(version, Ordering::Relaxed);
-        Ok(version)
+        Ok(Update { version, previous: contents.latest().cloned(), value: value.message })
     }
 
     /// If the retained value was lost, returns the highest reported version, so that versions never decrease.

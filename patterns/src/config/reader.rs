@@ -138,7 +138,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ConfigBuilder<T> {
         self
     }
 
-    /// Adds a check. Values that fail it, or make it panic, are rejected, and the old value remains. Until a valid value is
+    /// Adds a check. Values that fail it, or make it panic, are rejected, and the last valid value applies. Until a new one is
     /// published, each service on the connection reports a problem, but stays ready.
     pub fn check<F>(mut self, check: F) -> Self
     where
@@ -169,6 +169,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ConfigBuilder<T> {
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] for a name or interval out of range, or a default that fails a check.
+    /// - [`ErrorKind::Unavailable`] if the value is rejected, and the earlier ones cannot be read within 10 seconds.
     /// - Errors of [`Transport::declare`], [`Transport::consumer`] and [`Transport::publisher`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Config<T>> {
         const REFRESH: std::ops::RangeInclusive<Duration> =

@@ -51,7 +51,10 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
         let contents = self.retained().read(Role::Reader).await?;
         if let Some(latest) = contents.latest() {
             self.current_value.update(&latest.message);
+        } else if let Some(malformed) = contents.malformed() {
+            self.current_value.reject(malformed.version, &malformed.reason);
         }
+        fall_back(&self.current_value, self.retained()).await?;
         self.repair(contents);
         self.report(false);
         Ok(())
@@ -77,7 +80,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
                             if contents.version().as_ref() > self.current_value.seen()
                                 && let Some(latest) = contents.latest()
                             {
-                                self.update(&latest.message);
+                                self.update(&latest.message).await;
                             }
                             let was_consistent = self.is_consistent;
                             self.repair(contents);
@@ -106,7 +109,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
                     Some(BroadcastEvent::Message(envelope)) if wire::is_request(&envelope.message) => {
                         answer_at.get_or_insert(self.random_delay());
                     }
-                    Some(BroadcastEvent::Message(envelope)) => self.update(&envelope.message),
+                    Some(BroadcastEvent::Message(envelope)) => self.update(&envelope.message).await,
                     Some(BroadcastEvent::Lost) => {}
                     // Values or requests may have been missed.
                     Some(BroadcastEvent::Restored) => {
@@ -151,8 +154,12 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
         });
     }
 
-    fn update(&mut self, message: &Message) {
+    async fn update(&mut self, message: &Message) {
         if matches!(self.current_value.update(message), Outcome::Applied | Outcome::Rejected) {
+            if let Err(error) = fall_back(&self.current_value, self.retained()).await {
+                // The problem in the health names the version that stays in use.
+                tracing::debug!(error = %Escaped(&error), "cannot read the earlier values");
+            }
             self.report(false);
         }
     }
@@ -193,4 +200,15 @@ impl<T: DeserializeOwned + Send + Sync + 'static> ReaderTask<T> {
         let env = self.transport.env();
         env.now() + MAX_ANSWER_DELAY.mul_f64(env.random_unit())
     }
+}
+
+/// After a rejection, finds the last valid value.
+async fn fall_back<T>(current_value: &CurrentValue<T>, retained: Retained) -> Result<()>
+where
+    T: DeserializeOwned + Send + Sync,
+{
+    if !current_value.missed().is_empty() {
+        current_value.fall_back(&retained.history().await?);
+    }
+    Ok(())
 }

@@ -15,6 +15,7 @@ use postrider_core::{
 use tokio::time::{sleep, timeout};
 
 use super::{
+    Rejection,
     peek::{Peeked, peek, take_all},
     publish_lock::PublishLock,
     wire::{Setting, Version},
@@ -45,6 +46,14 @@ impl Contents {
     pub(super) fn latest(&self) -> Option<&Arc<Envelope>> {
         let messages = self.replicated.envelope().into_iter().chain(self.classic.envelope());
         messages.max_by_key(|envelope| Version::of(&envelope.message))
+    }
+
+    /// Returns the rejection of a malformed value, unless the other queue has one that can be read.
+    pub(super) fn malformed(&self) -> Option<&Rejection> {
+        [&self.classic, &self.replicated].into_iter().find_map(|peeked| match peeked {
+            Peeked::Malformed(rejection) if self.latest().is_none() => Some(rejection),
+            _ => None,
+        })
     }
 
     pub(super) fn version(&self) -> Option<Version> {

@@ -87,6 +87,10 @@ impl Setting {
         format!("{}#replicated", self.retained_queue())
     }
 
+    pub(super) fn history_queue(&self) -> String {
+        format!("{}#history", self.retained_queue())
+    }
+
     /// `number` counts the locks that are stranded on dead nodes.
     pub(super) fn lock_queue(&self, number: u32) -> String {
         let first = self.queue_of("lock", &format!("{}.{}", self.service, self.name));
@@ -102,21 +106,25 @@ impl Setting {
         Topology::new().exchange(Exchange::direct(self.naming.config_exchange()))
     }
 
-    fn retaining(&self, queue: Queue) -> Topology {
+    fn retaining(&self, queue: Queue, what: &str) -> Topology {
         let binding =
-            Binding::queue(self.naming.config_exchange(), queue.name.clone(), self.key("value"));
+            Binding::queue(self.naming.config_exchange(), queue.name.clone(), self.key(what));
         self.exchange().queue(queue.with_max_length(1)).bind(binding)
     }
 
     /// A classic queue, because on all versions of RabbitMQ, a message that was read and released returns to its old
     /// position.
     pub(super) fn retained_topology(&self) -> Topology {
-        self.retaining(Queue::classic(self.retained_queue()))
+        self.retaining(Queue::classic(self.retained_queue()), "value")
     }
 
     /// Before RabbitMQ 4.3, each read would count toward a delivery limit.
     pub(super) fn replicated_topology(&self) -> Topology {
-        self.retaining(Queue::durable(self.replicated_queue()).without_delivery_limit())
+        self.retaining(Queue::durable(self.replicated_queue()).without_delivery_limit(), "value")
+    }
+
+    pub(super) fn history_topology(&self) -> Topology {
+        self.retaining(Queue::durable(self.history_queue()).without_delivery_limit(), "history")
     }
 
     pub(super) fn reader_topology(&self, queue: &str) -> Topology {
@@ -161,6 +169,16 @@ impl Setting {
             .with_timestamp(now)
             .with_header(headers::CONFIG_VERSION, version);
         self.to("value", message)
+    }
+
+    /// The message has the form of a value, so that the newer of two is found in the same way.
+    pub(super) fn history(
+        &self,
+        body: bytes::Bytes,
+        newest: &Version,
+        now: DateTime<Utc>,
+    ) -> Envelope {
+        self.to("history", self.value(body, Codec::Json, newest, now).message)
     }
 
     /// Returns a retained value without the headers that the broker has added.

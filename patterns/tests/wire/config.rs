@@ -124,8 +124,18 @@ async fn retained_value() {
             Queue::durable("config_orders.pricing#replicated")
                 .without_delivery_limit()
                 .with_max_length(1),
-        );
+        )
+        .queue(
+            Queue::durable("config_orders.pricing#history")
+                .without_delivery_limit()
+                .with_max_length(1),
+        )
+        .bind(Binding::queue("config", "config_orders.pricing#history", "history.orders.pricing"));
     assert!(transport.plan(&expected).await.unwrap().is_up_to_date());
+    assert_eq!(
+        take(&*transport, "config_orders.pricing#history").await.body,
+        r#"[{"version":1,"content_type":"application/msgpack","base64":"gahkaXNjb3VudAo="}]"#
+    );
 }
 
 /// Returns the discount of an instance after values with these versions.

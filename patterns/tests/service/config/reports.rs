@@ -47,7 +47,7 @@ async fn rejected_value_is_reported_with_its_reason(world: &World) {
     let answers = start_publisher(&other).await.request_reports().await.unwrap();
     assert_eq!(answers.iter().map(|it| it.rejected.clone()).collect::<Vec<_>>(), [Some(rejection)]);
     let later = start_with_check(&one).await;
-    assert_eq!((current(&later), later.rejection().map(|it| it.version)), (None, Some(2)));
+    assert_eq!((current(&later), later.rejection().map(|it| it.version)), (Some((1, 10)), Some(2)));
     drop(later);
 
     publisher.publish(&pricing(20)).await.unwrap();

@@ -21,7 +21,8 @@ tests! {
         ready_waits_for_the_first_value,
         names_are_independent,
         instance_understands_both_codecs,
-        rejects_invalid_names_options_and_values;
+        rejects_invalid_names_options_and_values,
+        instances_that_start_after_rejected_values_use_the_last_valid_one;
     in_memory:
         a_rejected_value_is_a_problem_of_each_instance_until_it_is_corrected;
 }
@@ -152,14 +153,14 @@ async fn a_rejected_value_is_a_problem_of_each_instance_until_it_is_corrected(wo
     for (wrong, reason) in [(json!(51), "too high"), (json!("ten"), "cannot decode")] {
         publish(wrong).await;
         let (new, _config) = instance().await;
-        for (running, uses) in [(&old, "uses version"), (&new, "uses its default")] {
+        for running in [&old, &new] {
             let health = running.monitor().health();
             assert!(health.is_ready() && health.problems.len() == 1, "{:?}", health.problems);
             let problem = &health.problems[0];
             assert_eq!(problem.severity, Severity::Degraded);
             assert_eq!(problem.subject.as_deref(), Some("orders.pricing"));
             assert!(
-                problem.message.contains(reason) && problem.message.contains(uses),
+                problem.message.contains(reason) && problem.message.contains("uses version"),
                 "{problem:?}"
             );
         }
@@ -169,4 +170,20 @@ async fn a_rejected_value_is_a_problem_of_each_instance_until_it_is_corrected(wo
             assert_eq!(running.monitor().health().problems, []);
         }
     }
+}
+
+async fn instances_that_start_after_rejected_values_use_the_last_valid_one(world: &World) {
+    let publisher = start_publisher(&world.transport().await).await;
+    for discount in [10, 20, 80, 90] {
+        publisher.publish(&pricing(discount)).await.unwrap();
+    }
+    let instance = async || {
+        let config = builder().default_value(pricing(0));
+        let config =
+            config.check(|it| if it.discount > 50 { Err("too high".into()) } else { Ok(()) });
+        let config = config.start(&world.transport().await).await.unwrap();
+        (current(&config), config.rejection().map(|it| it.version))
+    };
+    let expected = (Some((2, 20)), Some(4));
+    assert_eq!(tokio::join!(instance(), instance(), instance()), (expected, expected, expected));
 }
