@@ -87,5 +87,5 @@ async fn run(site: Site) {
 fn outcomes_are_true() {
     let simulation =
         Simulation::new().duration(DURATION).max_faults(4).time_limit(2 * LONG_DOWNTIME);
-    Seeds::new(0..100, &[0, 6, 13]).run(&simulation, &generated::NAMES, run);
+    Seeds::new(0..100, &[2, 6, 13]).run(&simulation, &generated::NAMES, run);
 }

@@ -5,6 +5,7 @@ use postrider_core::{
     Verdict,
 };
 
+use super::late_subscribers::LateSubscribers;
 use crate::{
     consumer::Defaults,
     io::{
@@ -26,6 +27,8 @@ pub(super) struct Outlet {
     publisher: Arc<dyn Publisher>,
     watches: [Arc<ExchangeWatch>; 5],
     sent: Arc<SentRoutes>,
+    /// Set if the relay has found a backlog at the start of its service.
+    late_subscribers: Option<LateSubscribers>,
 }
 
 impl Outlet {
@@ -33,6 +36,7 @@ impl Outlet {
         transport: &Arc<dyn Transport>,
         publisher: Arc<dyn Publisher>,
         clock: &Env,
+        late_subscribers: Option<LateSubscribers>,
     ) -> Self {
         let publisher = TtlPublisher::around(publisher, transport, clock);
         let defaults = Defaults::of(transport);
@@ -52,12 +56,25 @@ impl Outlet {
             publisher,
             watches,
             sent: SentRoutes::of(transport),
+            late_subscribers,
         }
     }
 
     async fn declare(&self, topology: impl FnOnce(&Naming) -> Topology) -> Result<()> {
         let naming = Defaults::of(&self.transport).naming;
         declare_quietly(&*self.transport, &naming, &topology(&naming)).await.map(drop)
+    }
+
+    /// Returns whether a queue has received the message.
+    async fn send(&self, watch: &ExchangeWatch, envelope: Envelope) -> Result<bool> {
+        watch.check()?;
+        let confirm =
+            self.publisher.send(envelope).await.inspect_err(|error| watch.report(error))?;
+        let verdict = confirm.await;
+        let is_routed = verdict != Verdict::Unroutable;
+        watch.check_verdict(verdict)?;
+        watch.remember().await;
+        Ok(is_routed)
     }
 
     /// Leaves out replies, and the messages of event buses and work queues. Those count as sent by the service that has
@@ -139,11 +156,17 @@ async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<
 
         return if is_to_exchange { ignore_unroutable(verdict) } else { verdict.into_result() };
     };
-    watch.check()?;
-    let confirm = outlet.publisher.send(envelope).await.inspect_err(|error| watch.report(error))?;
-    watch.check_verdict(confirm.await)?;
-    watch.remember().await;
-    Ok(())
+    let is_event = watch.name() == outlet.watches[0].name();
+    let late = outlet.late_subscribers.as_ref().filter(|_| is_event);
+    while let Some(late) = late.filter(|it| it.may_await(&envelope.message)) {
+        Box::pin(late.first_services()).await;
+        let next_service = Box::pin(late.next_service());
+        if Box::pin(outlet.send(watch, envelope.clone())).await? {
+            return Ok(());
+        }
+        next_service.await;
+    }
+    outlet.send(watch, envelope).await.map(drop)
 }
 
 /// How long a message is retried that fails only with such errors. `None`: without a limit.

@@ -73,6 +73,7 @@
 mod batch;
 mod buffer;
 mod hold;
+mod late_subscribers;
 mod leader;
 mod relay;
 mod session;
@@ -80,5 +81,8 @@ mod status;
 mod survey;
 mod unpublished;
 
-pub(crate) use self::hold::{Hold, HoldExtension};
+pub(crate) use self::{
+    hold::{Hold, HoldExtension},
+    late_subscribers::ServiceStart,
+};
 pub use self::{relay::OutboxRelay, status::OutboxStatus, unpublished::UnpublishedMessage};

@@ -4,7 +4,9 @@ use postrider_core::{Error, ErrorKind, Escaped, PublisherOptions, Result, Transp
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{Hold, batch::Outlet, leader::Leader, session::Link};
+use super::{
+    Hold, batch::Outlet, late_subscribers::LateSubscribers, leader::Leader, session::Link,
+};
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
     store::{
@@ -34,7 +36,8 @@ const REST_AFTER: Duration = Duration::from_millis(400);
 /// A message to a full or missing queue is retried, and the later messages of its key wait. A message becomes an
 /// [`UnpublishedMessage`](super::UnpublishedMessage) if its queue is missing for 10 minutes, if it cannot be decoded, or if
 /// no broker would accept it. A message to an exchange without queues counts as published, because events do not need
-/// subscribers.
+/// subscribers. But an event that the relay of a service finds at its start waits up to 10 seconds for one, because the process
+/// may start further services.
 ///
 /// Once 200,000 keys wait behind a message that cannot be published, messages with other keys wait too.
 ///
@@ -144,7 +147,11 @@ impl OutboxRelay {
         let tenants = Tenants::new(&store).with_env(&env);
         let lanes = [Lane::new(tenant.clone(), "")];
         let (counters, control) = (Arc::new(Counters::new("outbox")), LoopControl::default());
-        let outlet = Arc::new(Outlet::new(transport, publisher, &env).await);
+        let mut late_subscribers = LateSubscribers::new(transport, &control.stop);
+        if late_subscribers.is_some() && !may_have_backlog(&*store, &tenant).await {
+            late_subscribers = None;
+        }
+        let outlet = Arc::new(Outlet::new(transport, publisher, &env, late_subscribers).await);
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));

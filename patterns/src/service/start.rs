@@ -22,7 +22,8 @@ use super::{
 };
 use crate::{
     background::spawn_boxed,
-    consumer::Defaults,
+    consumer::{Defaults, Ledger},
+    outbox::ServiceStart,
     store::{Origin, needs_polling},
 };
 
@@ -77,6 +78,9 @@ impl Service {
     pub(super) async fn start_until(mut self, signals: &Signals) -> Result<RunningService> {
         self.transport = Defaults::sharing_a_queue(&self.transport);
         let plan = self.plan()?;
+        // No other service follows during a run until idle.
+        let _start =
+            (!Ledger::current().is_recording()).then(|| ServiceStart::begin(&self.transport));
         share_relays(&mut self.parts, &self.transport);
         for part in &plan.parts {
             if part.handler_timeout.is_some_and(|timeout| timeout > self.stop_deadline) {

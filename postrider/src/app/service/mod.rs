@@ -192,9 +192,6 @@ impl<S> ServiceBuilder<S> {
     }
 
     /// Leaves the outbox to another service of the store. Sagas and schedules still relay it.
-    ///
-    /// If several services of a process subscribe on a new broker, call this for all but the last. Otherwise a backlog of
-    /// events is published before the later subscriptions exist.
     pub fn without_outbox(mut self) -> Self {
         self.parts.relay = None;
         self
