@@ -9,7 +9,7 @@ use postrider_core::{
 };
 use postrider_patterns::{
     Codec, DeadMessage, Defaults, Event, EventBus, RpcClient, Store, Task, WorkQueue, headers,
-    store::{InMemoryStore, ItemQuery},
+    store::{InMemoryStore, ItemQuery, OutboxQuery, Tenant},
     version::Versions,
 };
 use postrider_transport_inmemory::{Broker, InMemory, Strictness};
@@ -31,6 +31,12 @@ const MAX_REAL_TIME: Duration = Duration::from_secs(60);
 const LINE_CHECK: &str = "postrider.line_check";
 /// A running service publishes the next kept command of an entity within this time.
 const LINE_PAUSE: Duration = Duration::from_secs(5);
+
+/// Tasks that wait in the store: for the check of their key, for a limit, and after it.
+const WAITING_TASKS: [&str; 3] =
+    ["postrider.task_merge", "postrider.parked_task", "postrider.resumed_task"];
+/// A relay takes over, and then publishes its first message, within this time.
+const OUTBOX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Runs services on a broker in memory, and records their messages (feature `patterns`).
 ///
@@ -200,23 +206,28 @@ impl Harness {
     }
 
     /// Waits until all messages are handled, including retries and delayed messages. Messages in queues without a
-    /// consumer stay there, for example dead letters. It also waits for the kept commands of entities, which wait in the
-    /// [store](Self::store).
+    /// consumer stay there, for example dead letters. It also waits for work in the [store](Self::store): its outbox, tasks
+    /// that wait for a limit, and the kept commands of entities.
     ///
     /// Does not wait for timers of the services, such as a saga that sleeps. Cancellation safe.
     ///
     /// # Panics
     ///
-    /// If messages are still unfinished after 7 days, or after 60 seconds of real time.
+    /// If messages are still unfinished after 7 days, or after 60 seconds of real time. Also if a message stays in the outbox for
+    /// 30 seconds.
     #[expect(clippy::disallowed_methods, reason = "tokio's clock may be paused")]
     pub async fn wait_until_idle(&self) {
         let (start, real_start) = (self.transport.env().now(), Instant::now());
-        let mut last_activity = (0, start);
+        let (mut last_activity, mut first_in_outbox) = ((0, start), (0, start));
         loop {
             // On a paused clock, this also lets all tasks run until they wait.
             let elapsed = self.transport.env().now() - start;
             sleep(MIN_PAUSE.max(elapsed / 10)).await;
-            let busy = self.busy_queues();
+            // Work moves from the store to the queues. A handler that commits between the two looks is found by the third.
+            let mut busy = self.busy_store(&mut first_in_outbox).await + &self.busy_queues();
+            if busy.is_empty() {
+                busy = self.busy_store(&mut first_in_outbox).await + &self.busy_queues();
+            }
             if busy.is_empty() && !self.has_moving_line(&mut last_activity).await {
                 return;
             }
@@ -226,6 +237,30 @@ impl Harness {
                 "messages are unfinished after {elapsed:?}; does a handler hang?{busy}"
             );
         }
+    }
+
+    /// `first` is the ID of the first message of the outbox, and when it was first seen.
+    async fn busy_store(&self, first: &mut (u64, tokio::time::Instant)) -> String {
+        let mut busy = String::new();
+        for kind in WAITING_TASKS {
+            if !self.store.items(&ItemQuery::new(kind, 1)).await.expect("a store").is_empty() {
+                let _ = write!(busy, "\ntasks wait in the store as '{kind}'");
+            }
+        }
+        let query = OutboxQuery::new([Tenant::of(&self.transport), Tenant::default()], 1);
+        let Some(queued) = self.store.outbox(&query).await.expect("a store").pop() else {
+            return busy;
+        };
+        let now = self.transport.env().now();
+        if queued.message.id != first.0 {
+            *first = (queued.message.id, now);
+        }
+        assert!(
+            now - first.1 < OUTBOX_PAUSE,
+            "a message to {} stays in the outbox; start a service with the store of the harness, and the handler of that message",
+            queued.message.envelope().expect("a message of the outbox").address
+        );
+        busy + "\nmessages wait in the outbox"
     }
 
     /// A line can also stand still, for want of a service. `last_activity` is a number of messages, and when it was first seen.
@@ -341,8 +376,7 @@ struct Base64Body {
 #[cfg(test)]
 mod tests {
     use postrider_patterns::{
-        Context, ErrorClass, HandlerError, OutboxRelay, Store, SubmitOptions, Worker,
-        store::InMemoryStore, with_state,
+        Context, ErrorClass, HandlerError, OutboxRelay, SubmitOptions, Worker, with_state,
     };
 
     use super::*;
@@ -397,13 +431,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn records_messages_of_the_outbox() {
+    async fn waits_for_the_outbox() {
         let test = Harness::new().await;
-        let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
-        let _relay = OutboxRelay::new(&store).start(test.transport()).await.unwrap();
-        store.commit(test.bus().outbox(&Resized(7)).unwrap()).await.unwrap();
+        test.store().commit(test.bus().outbox(&Resized(7)).unwrap()).await.unwrap();
+        let late_relay = async {
+            sleep(Duration::from_secs(5)).await;
+            OutboxRelay::new(test.store()).start(test.transport()).await.unwrap()
+        };
+        let published = async {
+            test.wait_until_idle().await;
+            test.published::<Resized>()
+        };
+        assert_eq!(tokio::join!(late_relay, published).1, [Resized(7)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    #[should_panic(expected = "stays in the outbox")]
+    async fn fails_if_nothing_relays_the_outbox() {
+        let test = Harness::new().await;
+        test.store().commit(test.bus().outbox(&Resized(7)).unwrap()).await.unwrap();
         test.wait_until_idle().await;
-        assert_eq!(test.published::<Resized>(), [Resized(7)]);
     }
 
     #[tokio::test(start_paused = true)]

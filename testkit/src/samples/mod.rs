@@ -5,8 +5,7 @@ mod sealed;
 
 use std::{
     collections::BTreeSet,
-    env, fmt, fs,
-    io::{self, Write},
+    env, fmt, fs, io,
     path::{Path, PathBuf},
 };
 
@@ -144,19 +143,14 @@ impl Samples {
         self
     }
 
-    /// Reads all samples, and then saves the new examples. It never changes or deletes a sample. It prints a warning for each
-    /// sealed field without an example.
+    /// Reads all samples, and then saves the new examples. It never changes or deletes a sample.
     ///
     /// # Panics
     ///
-    /// If a sample has no type, cannot be read or loses a field; nothing is saved then. If the variable `CI` is set, a new
-    /// example fails too, because its file would not be committed.
+    /// If a sample has no type, cannot be read or loses a field, or if a sealed field has no [example](Self::sealed). Nothing is
+    /// saved then. If the variable `CI` is set, a new example fails too, because its file would not be committed.
     #[track_caller]
     pub fn check(self) {
-        for warning in self.unchecked_fields() {
-            // The test harness would hide `eprintln!` in a test that passes.
-            let _ignored = writeln!(io::stderr(), "warning: {warning}");
-        }
         let problems = self.problems(env::var_os("CI").is_none());
         assert!(
             problems.is_empty(),
@@ -171,8 +165,11 @@ impl Samples {
             Ok(files) => files,
             Err(error) => return vec![at(&self.folder, error.into())],
         };
-        let problems: Vec<_> =
-            files.iter().filter_map(|file| Some(at(file, self.read(file).err()?))).collect();
+        let problems: Vec<_> = files
+            .iter()
+            .filter_map(|file| Some(at(file, self.read(file).err()?)))
+            .chain(self.unchecked_fields())
+            .collect();
         if !problems.is_empty() {
             return problems;
         }

@@ -111,12 +111,13 @@ fn checks_the_content_of_a_sealed_field_with_its_own_example() {
         let samples = || Samples::new(folder.path()).event(&moved);
         let required =
             || samples().sealed(&moved.address, &Required::default()).problems(false).concat();
-        assert!(samples().problems(true).is_empty());
-        assert!(samples().unchecked_fields().collect::<String>().contains(r#"field "address""#));
+        assert!(samples().problems(true).concat().contains(r#"field "address""#));
+        // A sample from before its field had an example.
+        samples().examples[0].save(&mut BTreeSet::new(), true).unwrap();
         assert_eq!(required().contains("missing field `zip`"), is_readable);
 
         let first = samples().sealed(&moved.address, &Address::default());
-        assert!(first.problems(true).is_empty() && first.unchecked_fields().count() == 0);
+        assert!(first.problems(true).is_empty());
         assert!(samples().sealed(&moved.address, &Optional::default()).problems(true).is_empty());
         assert!(required().contains("missing field `zip`"));
     }
