@@ -94,7 +94,9 @@ where
     if plan.has(Feature::Events) {
         let once = Deduplicate::by_message_id().durable(post.store().expect("a store"));
         shop = shop.event_in("audit", audit::<E>);
-        shop = shop.subscription("audit", |it| with_prefetch(it).with(once).retry(retry.clone()));
+        shop = shop.subscription("audit", |it| {
+            with_prefetch(it).unordered().with(once).retry(retry.clone())
+        });
     }
     if plan.has(Feature::Ordered) {
         shop = shop.event_in("ledger", book::<E>);

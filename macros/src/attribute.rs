@@ -123,6 +123,10 @@ fn value(option: &str, input: ParseStream<'_>) -> Result<TokenStream> {
     if matches!(option, "stored" | "idempotent" | "kept") {
         return Ok(quote!(true));
     }
+    // A bare `key` names no field.
+    if option == "key" && !input.peek(Token![=]) {
+        return Ok(TokenStream::new());
+    }
     input.parse::<Token![=]>()?;
     Ok(match option {
         "output" | "reply" | "encoding" | "status" => input.parse::<Type>()?.into_token_stream(),

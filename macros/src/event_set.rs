@@ -30,6 +30,12 @@ pub(crate) fn expand(item: &DeriveInput) -> Result<TokenStream> {
 
                 const LISTS_FORMER_NAMES: bool = true;
 
+                const LACKS_KEY: bool = #(<#events as __pubsub::EventSet>::LACKS_KEY)||*;
+
+                fn keyed_type() -> Option<&'static str> {
+                    None #(.or_else(<#events as __pubsub::EventSet>::keyed_type))*
+                }
+
                 fn decode(event: &__pubsub::RawEvent) -> Result<Option<Self>, ::postrider::codec::CodecError> {
                     let name = event.event_type();
                     let variants = [#((

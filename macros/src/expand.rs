@@ -136,10 +136,12 @@ impl Declaration {
     }
 
     fn event(&self) -> TokenStream {
-        let (name, key) = (&self.name, self.option("key"));
+        let (name, has_key) = (&self.name, self.options.contains_key("key"));
+        let key = self.option("key").filter(|field| !field.is_empty());
         let history = self.history(&quote!(VERSION), &quote!(event));
         quote! {
             const TYPE: &'static str = #name;
+            const DECLARES_KEY: ::core::option::Option<bool> = ::core::option::Option::Some(#has_key);
             #history
             #(fn aggregate_id(&self) -> ::core::option::Option<::std::borrow::Cow<'_, str>> {
                 ::core::option::Option::Some(::std::string::ToString::to_string(&self.#key).into())

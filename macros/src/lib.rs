@@ -31,6 +31,8 @@ pub fn task(item: TokenStream) -> TokenStream {
 }
 
 /// Declares an event: `#[event("order.placed", key = order_id)]`. The optional `key` is the field by which events are ordered.
+/// For an event that an entity publishes, a bare `key` means the ID of that entity. A durable subscription to an event with a key
+/// must choose `ordered_by_key` or `unordered`.
 ///
 /// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
 #[proc_macro_derive(Event, attributes(event))]

@@ -129,8 +129,10 @@ async fn typed_handlers_and_tail_receive_events_and_tasks() {
     };
     let _worker = Worker::new("ship").on(handler.clone()).start(&world.transport).await.unwrap();
     let bus = EventBus::new(&world.transport).await.unwrap();
-    let _subscriber =
-        bus.subscribe(Subscription::durable("shop", "orders").on(handler)).await.unwrap();
+    let _subscriber = bus
+        .subscribe(Subscription::durable("shop", "orders").unordered().on(handler))
+        .await
+        .unwrap();
 
     let mut tail = Command::new(env!("CARGO_BIN_EXE_postrider"));
     tail.args(world.with(&["tail", "order.*", "--max", "1"]));

@@ -120,6 +120,7 @@ impl Handlers {
         let commands = commands.method(with_state(self, Self::book));
 
         let durable = Subscription::durable(SERVICE, "durable")
+            .unordered()
             .on(with_state(self, |this, Happened(id), _| this.take(id, Pattern::DurableEvents)));
         let ordered = Subscription::durable(SERVICE, "ordered")
             .on(with_state(self, Self::handle_in_order))

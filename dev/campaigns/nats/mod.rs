@@ -109,8 +109,13 @@ async fn listen_in_order(
 
 async fn start_instance(url: &str, ledger: &Shared) -> [RunningService; 2] {
     let post = Postrider::connect(url).await.unwrap();
-    let counter =
-        post.service("counter").state(ledger.clone()).task(work).event(listen).method(answer);
+    let counter = post
+        .service("counter")
+        .state(ledger.clone())
+        .task(work)
+        .event(listen)
+        .method(answer)
+        .subscription("events", |it| it.unordered());
     let ordered = post.service("ordered").state(ledger.clone()).event(listen_in_order);
     let ordered = ordered.subscription("events", |it| it.ordered_by_key(2));
     [counter.start().await.unwrap(), ordered.start().await.unwrap()]

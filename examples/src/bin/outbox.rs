@@ -57,6 +57,7 @@ async fn write_invoice(post: Postrider, order: OrderCreated) -> Result<(), Handl
 pub(crate) fn service(post: &Postrider) -> postrider::Result<ServiceBuilder> {
     // The queue belongs to billing, which could move to a service of its own.
     let invoices = Subscription::durable("billing", "invoices")
+        .unordered()
         .with(Deduplicate::by_message_id().durable(post.store()?));
     let shop = post.service("shop").subscription("invoices", |_| invoices);
     Ok(shop.event_in("invoices", write_invoice))

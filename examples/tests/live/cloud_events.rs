@@ -67,8 +67,10 @@ async fn exchange(protocol: Protocol) {
         sender.send(event).unwrap();
         ready(Ok(()))
     };
-    let own = Subscription::durable("shop", "own").on_pattern("*.sent", collect.clone());
-    let echoes = Subscription::durable("shop", "echoes").on_pattern("*.echoed", collect);
+    let own =
+        Subscription::durable("shop", "own").unordered().on_pattern("*.sent", collect.clone());
+    let echoes =
+        Subscription::durable("shop", "echoes").unordered().on_pattern("*.echoed", collect);
     let bus = EventBus::new(&transport).await.unwrap();
     let own = bus.subscribe(own).await.unwrap();
     let echoes = bus.subscribe(echoes.decoder(CloudEvents::new())).await.unwrap();

@@ -123,7 +123,7 @@ async fn run(test: &str, store_url: String) {
     let host = VirtualHost::new(Protocol::Amqp091).await;
     let transport = postrider::connect(&host.url("guest")).await.expect("a connection");
     let (sender, mut published) = mpsc::unbounded_channel();
-    let audit = Subscription::durable("audit", "orders").on_pattern(
+    let audit = Subscription::durable("audit", "orders").unordered().on_pattern(
         "order.created",
         move |event: RawEvent, context| {
             let order = event.aggregate_id().unwrap_or_default().to_owned();

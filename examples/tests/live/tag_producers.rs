@@ -128,7 +128,7 @@ async fn handle_nestjs_events(protocol: Protocol, target: &str) {
     let nest = NestJs::new().key_field("orderId");
     let subscription = Subscription::durable("billing", "orders").decoder(nest).retry(retry());
     let (template, subscription) = match target {
-        "queue" => (NameTemplate::DurableSubscriptionQueue, subscription),
+        "queue" => (NameTemplate::DurableSubscriptionQueue, subscription.unordered()),
         _ => (NameTemplate::EventExchange, subscription.ordered_by_key(1)),
     };
     let naming = Naming::default().with_template(template, "orders");

@@ -22,6 +22,7 @@ use super::{
     active_delivery::ActiveDelivery,
     awaited,
     handler_pool::{HandlerPool, Job},
+    turns::Turn,
     unhandled,
 };
 use crate::background::boxed;
@@ -92,7 +93,9 @@ impl Runner {
         let transport = Arc::clone(self.dead_letters.broker().0);
         let requests_ended = Arc::<OnceLock<_>>::default();
         let consume_loop = ConsumeLoop {
-            shares_slots: store_source.is_some() || self.unhandled.is_some(),
+            shares_slots: store_source.is_some()
+                || self.unhandled.is_some()
+                || self.turns.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
             handlers: HandlerPool::new(),
             consumer,
@@ -153,7 +156,7 @@ struct ConsumeLoop {
     scopes: Scopes,
     handlers: HandlerPool<Handling>,
     slots: Arc<Semaphore>,
-    /// Whether an [`Inlet`] shares the slots.
+    /// Whether an [`Inlet`] shares the slots, or messages that have waited for their [`Turn`].
     shares_slots: bool,
     queue: Arc<str>,
     /// Set by an [early stop](Running::stop_early).
@@ -319,8 +322,9 @@ impl ConsumeLoop {
     ) {
         self.runner.record_received(&delivery);
         let span = self.runner.span(&delivery);
+        let turn = self.runner.turns.as_ref().and_then(|turns| turns.join(delivery.envelope()));
         let active = ActiveDelivery::new(&self.runner, delivery);
-        self.handlers.start(Handling { active, scope, slot, span });
+        self.handlers.start(Handling { active, scope, slot, span, turn: turn.map(Box::new) });
     }
 
     /// Lowers the prefetch so that no message waits for a handler. Returns whether it has changed.
@@ -359,11 +363,21 @@ struct Handling {
     scope: Arc<Scope>,
     slot: Option<OwnedSemaphorePermit>,
     span: Span,
+    turn: Option<Box<Turn>>,
 }
 
 impl Job for Handling {
     async fn run(self) {
-        let Self { active, scope, slot, span } = self;
+        let Self { active, scope, mut slot, span, mut turn } = self;
+        if let Some(turn) = turn.as_mut().filter(|turn| turn.must_wait()) {
+            // A busy key must not occupy the handlers of the others.
+            let slots = slot.take().map(|slot| Arc::clone(slot.semaphore()));
+            slot = Box::pin(async {
+                turn.wait().await;
+                slots?.acquire_owned().await.ok()
+            })
+            .await;
+        }
         // Otherwise the future would be copied.
         if span.is_disabled() {
             return active.handle(&scope, None, slot).await;

@@ -220,8 +220,7 @@ impl Counters {
     /// For a queue of a broker.
     pub(crate) fn on(transport: &dyn Transport, queue: &str) -> Self {
         let system = System::of(transport);
-        let is_strict =
-            Defaults::find(transport).and_then(Defaults::has_strict_versions) == Some(true);
+        let is_strict = Defaults::find(transport).is_none_or(|defaults| !defaults.is_lenient);
         let tolerance = Arc::new(Tolerance::new(is_strict));
         let queue = metrics::Queue::new(&system, queue);
         Self { queue, system, tolerance, ledger: Ledger::current(), ..Self::default() }

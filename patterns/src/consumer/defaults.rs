@@ -47,7 +47,8 @@ pub struct Defaults {
     pub(crate) limits: Limits,
     pub(crate) middleware: Vec<Arc<dyn Middleware>>,
     pub(crate) publisher_middleware: Vec<Arc<dyn PublisherMiddleware>>,
-    strict_versions: Option<bool>,
+    /// The opposite of [`strict_versions`](Self::strict_versions).
+    pub(crate) is_lenient: bool,
     publish_timeout: Option<Duration>,
     tenant: Option<String>,
     dead_letter_check_interval: Option<Duration>,
@@ -95,22 +96,13 @@ impl Defaults {
 
     /// Sets whether handlers receive only the [versions](crate::version) that they know. It also applies to the
     /// projections of a service. Otherwise a handler without a conversion receives any version that it can decode.
-    /// Default: true with the client `Postrider`, and false without it.
+    /// Default: true.
     ///
-    /// `decide`, `Postrider::entities`, rows and tables are always strict. After `Repository::new`, call `strict_versions(true)` on
-    /// the repository.
-    ///
-    /// Without strictness, Postrider logs a warning for an unknown version, and shows a notice in the health for a day. A
-    /// repository only logs the warning.
+    /// It does not apply to entities, rows and tables. Without strictness, Postrider logs a warning for an unknown version, and
+    /// shows a notice in the health for a day.
     pub fn strict_versions(mut self, is_strict: bool) -> Self {
-        self.strict_versions = Some(is_strict);
+        self.is_lenient = !is_strict;
         self
-    }
-
-    /// Returns the value of [`strict_versions`](Self::strict_versions), if that was called.
-    #[must_use]
-    pub const fn has_strict_versions(&self) -> Option<bool> {
-        self.strict_versions
     }
 
     /// Sets the maximum size of bodies. Default: 16 MiB.

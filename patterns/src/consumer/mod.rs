@@ -105,6 +105,7 @@ mod scope;
 mod settings;
 mod state;
 mod store_wait;
+mod turns;
 mod unhandled;
 mod vanished;
 
@@ -138,6 +139,7 @@ pub(crate) use self::{
     scope::{Scope, Scopes},
     settings::{ConsumerPlan, Settings},
     store_wait::StoreWait,
+    turns::{KeyFunction, Turns},
 };
 pub use self::{
     batch::{Batch, BatchLimits, Outcomes},

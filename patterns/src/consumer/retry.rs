@@ -1,12 +1,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
-use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, Transport, clamp_setting};
+use postrider_core::{Capabilities, Delay, Error, ErrorKind, Result, clamp_setting};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    error::{ErrorClass, HandlerError},
-    io::Need,
-};
+use crate::error::{ErrorClass, HandlerError};
 
 /// Decides when a failed message is retried, and when it is dead-lettered.
 ///
@@ -262,19 +259,6 @@ impl RetryPolicy {
         let is_delayed =
             self.delayed > 0 || self.classes.values().any(|retries| retries.delayed > 0);
         is_delayed && capabilities.delayed_retry == Delay::None
-    }
-
-    /// Refuses unchecked bindings. Without delayed retries it only warns, because such programs work if the bindings exist.
-    pub(crate) fn check_bindings(
-        &self,
-        transport: &dyn Transport,
-        pattern: &'static str,
-    ) -> Result<()> {
-        if self.lacks_delays(transport.capabilities()) {
-            return Need::bindings(pattern).check(transport);
-        }
-        Need::bindings(pattern).warn(transport);
-        Ok(())
     }
 
     pub(crate) fn check(&self, delivery_limit: u32, capabilities: &Capabilities) -> Result<()> {

@@ -14,7 +14,7 @@ use tracing::Span;
 
 use super::{
     Count, Counters, DeadLetterWriter, LoopControl, MiddlewareStack, Outcome, PauseSwitch, Process,
-    RetryMode, Scope, Settings,
+    RetryMode, Scope, Settings, Turns,
     carried::{Memos, add_failures, failures_of_copy},
     copies::Copies,
     disposition::{MAX_PASS_DELAY, QueueRules, Requeue},
@@ -51,6 +51,8 @@ pub(crate) struct Runner {
     pub(crate) clock: Env,
     /// Where messages wait for a handler, unless they circulate in their queue.
     pub(super) unhandled: Option<Arc<WaitingRoom>>,
+    /// Set if the messages of a key must be handled one at a time.
+    pub(crate) turns: Option<Turns>,
     /// Notified when an ordered message has no handler.
     pub(crate) lacks_handler: Notify,
     overruns: Overruns,
@@ -108,6 +110,7 @@ impl Runner {
             runs_tasks: false,
             clock: transport.env().clone(),
             unhandled: None,
+            turns: None,
             lacks_handler: Notify::new(),
             process: Arc::clone(process),
             active_loops: Arc::clone(active_loops),

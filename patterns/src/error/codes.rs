@@ -17,6 +17,8 @@ pub const EXPIRED: &str = "EXPIRED";
 pub const UNKNOWN_TASK: &str = "UNKNOWN_TASK";
 /// The subscription has no handler for the type of an event.
 pub const UNKNOWN_EVENT: &str = "UNKNOWN_EVENT";
+/// An event has a key, but its subscription is neither `ordered_by_key` nor `unordered`.
+pub const ORDER_NOT_CHOSEN: &str = "ORDER_NOT_CHOSEN";
 /// No handler reads the [version](crate::version) of a message.
 pub const UNKNOWN_VERSION: &str = "UNKNOWN_VERSION";
 /// A command or query needs an event that this release cannot decode. It has had no effect.

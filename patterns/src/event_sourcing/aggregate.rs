@@ -37,7 +37,7 @@ pub trait Aggregate: Default + Send + Sync + 'static {
         format!("{}/{id}", Self::TYPE)
     }
 
-    /// Sets the options of the repository that `Postrider::entities` and `ServiceBuilder::decide` use, so that all writers save
+    /// Sets the options of each repository of this type, also that of `ServiceBuilder::decide`, so that all writers save
     /// the entity alike. Default: no [snapshots](Repository::with_snapshots), and no [publishing](Repository::publish_to) to `bus`.
     #[must_use]
     fn configure_repository(repository: Repository<Self>, bus: &EventBus) -> Repository<Self> {

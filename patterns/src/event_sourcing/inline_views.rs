@@ -56,8 +56,9 @@ impl<A: Aggregate> Repository<A> {
             Some(row) => view.put(entity.id(), &row),
             None => Ok(view.delete(entity.id())),
         });
-        self.views.push(InlineView { kind, row: Arc::clone(&row) });
-        self.with_changes(move |entity| Ok(Changes::new().item(row(entity)?)))
+        self.views.retain(|earlier| earlier.kind != kind);
+        self.views.push(InlineView { kind: kind.clone(), row: Arc::clone(&row) });
+        self.with_item_effect(&kind, move |new| Ok(Changes::new().item(row(new.entity)?)))
     }
 
     /// Computes the rows of [`with_view`](Self::with_view) again for all entities, and returns the number of entities.

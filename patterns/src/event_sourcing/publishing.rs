@@ -30,8 +30,17 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// The events wait in the outbox of the store until an [`OutboxRelay`](crate::OutboxRelay) with the tenant of
     /// `bus` publishes them, at least once, and those of one entity in order.
+    ///
+    /// Each derived event must declare a key, so that subscriptions choose their order. A bare `key` means the ID of the entity:
+    /// `#[event("account.booked", key)]`.
     #[must_use]
     pub fn publish_to(self, bus: &EventBus) -> Self {
+        const {
+            assert!(
+                !A::Event::LACKS_KEY,
+                "a published event of an entity has a key; add `key` to the `#[event(…)]` of each of its events"
+            );
+        };
         let bus = bus.clone();
         self.with_effect(move |new| {
             let id = new.entity.id();
@@ -70,9 +79,9 @@ impl<A: Aggregate> Repository<A> {
     }
 
     fn with_json_messages(self, bus: &EventBus, is_declared: bool) -> Self {
-        let exchange = bus.event_store_exchange();
         let bus = bus.clone();
         self.with_effect(move |new| {
+            let exchange = bus.event_store_exchange()?;
             let mut changes = Changes::new();
             for record in new.records {
                 let mut message = json_message(record, new.entity.id())

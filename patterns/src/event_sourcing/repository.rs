@@ -15,6 +15,7 @@ use crate::{
     background::Conflicts,
     consumer::{Context, without_slot},
     error::HandlerError,
+    pubsub::EventBus,
     store::{Changes, EventQuery, EventRecord, Store, kinds::SNAPSHOT},
     version::Tolerance,
 };
@@ -31,7 +32,8 @@ pub struct Repository<A: Aggregate> {
     pub(super) store: Arc<dyn Store>,
     pub(super) env: Env,
     pub(super) decode_snapshot: Option<DecodeSnapshot<A>>,
-    effects: Vec<Effect<A>>,
+    /// Each with the kind of the item that it writes, if it writes exactly one.
+    effects: Vec<(Option<String>, Effect<A>)>,
     pub(super) views: Vec<InlineView<A>>,
     pub(super) tolerance: Arc<Tolerance>,
     /// `None` if it stores no [origins](super::Origin).
@@ -50,20 +52,29 @@ pub(super) struct NewEvents<'a, A: Aggregate> {
 }
 
 impl<A: Aggregate> Repository<A> {
-    /// Creates a repository with the events of `store`.
+    /// Creates a repository with the events of `store`, and the options of [`Aggregate::configure_repository`].
+    ///
+    /// If those publish the events, it can load entities, but saving fails with [`Invalid`](ErrorKind::Invalid). Use
+    /// `Postrider::entities` or [`with_bus`](Self::with_bus) then.
     ///
     /// It stores no origins of events, unlike the repository of `Postrider::entities`.
     pub fn new(store: &Arc<dyn Store>) -> Self {
+        Self::with_bus(store, &EventBus::ABSENT)
+    }
+
+    /// As [`new`](Self::new), and passes `bus` to [`Aggregate::configure_repository`].
+    pub fn with_bus(store: &Arc<dyn Store>, bus: &EventBus) -> Self {
         let (store, env) = (Arc::clone(store), store.env());
-        Self {
+        let plain = Self {
             store,
             env,
             decode_snapshot: None,
             effects: Vec::new(),
             views: Vec::new(),
-            tolerance: Arc::new(Tolerance::of_entities(false)),
+            tolerance: Arc::default(),
             author: None,
-        }
+        };
+        A::configure_repository(plain, bus)
     }
 
     /// Returns the store, for example to create a [`View`](super::View).
@@ -80,7 +91,7 @@ impl<A: Aggregate> Repository<A> {
         self
     }
 
-    /// Sets whether loading fails at an event with an unknown [version](crate::version). Default: false, so
+    /// Sets whether loading fails at an event with an unknown [version](crate::version). Default: true. Otherwise
     /// a type without a conversion reads any version that it can decode, with a warning.
     #[must_use]
     pub fn strict_versions(mut self, is_strict: bool) -> Self {
@@ -102,7 +113,18 @@ impl<A: Aggregate> Repository<A> {
         mut self,
         effect: impl Fn(&NewEvents<'_, A>) -> Result<Changes> + Send + Sync + 'static,
     ) -> Self {
-        self.effects.push(Arc::new(effect));
+        self.effects.push((None, Arc::new(effect)));
+        self
+    }
+
+    /// Replaces an earlier effect for the same kind, such as one of [`Aggregate::configure_repository`].
+    pub(super) fn with_item_effect(
+        mut self,
+        kind: &str,
+        effect: impl Fn(&NewEvents<'_, A>) -> Result<Changes> + Send + Sync + 'static,
+    ) -> Self {
+        self.effects.retain(|(earlier, _)| earlier.as_deref() != Some(kind));
+        self.effects.push((Some(kind.to_owned()), Arc::new(effect)));
         self
     }
 
@@ -286,7 +308,7 @@ impl<A: Aggregate> Repository<A> {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) if an event or a row of a view cannot be encoded as JSON, or could not be decoded
-    /// again.
+    /// again. Also if the events must be published, but the repository [has no bus](Self::new).
     pub fn changes(&self, entity: &Entity<A>) -> Result<Changes> {
         self.changes_caused_by(entity, None)
     }
@@ -302,7 +324,7 @@ impl<A: Aggregate> Repository<A> {
         }
         let new = NewEvents { entity, records: &records, cause };
         let origins = self.author.iter().map(|author| author.origins(&records, cause));
-        let effects = self.effects.iter().map(|effect| effect(&new)).chain(origins);
+        let effects = self.effects.iter().map(|(_, effect)| effect(&new)).chain(origins);
         let effects = effects.collect::<Result<Vec<_>>>()?.into_iter();
         let events = records.into_iter().fold(Changes::new(), Changes::event);
         Ok(effects.fold(events, Changes::and))

@@ -53,7 +53,7 @@ impl<A: Aggregate + Serialize + DeserializeOwned> Repository<A> {
     pub fn with_snapshots(mut self, every: u64) -> Self {
         let every = clamp_setting("Repository::with_snapshots", every, 1..=u64::MAX);
         self.decode_snapshot = Some(decode);
-        self.with_effect(move |new| {
+        self.with_item_effect(SNAPSHOT, move |new| {
             let entity = new.entity;
             let is_due = entity.has_outdated_snapshot
                 || entity.version() / every != entity.saved_version() / every;

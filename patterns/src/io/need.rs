@@ -41,6 +41,7 @@ impl Need {
         &[QueueCounts, Bindings, HeadersExchanges, DeadLettering, LengthLimits],
     );
 
+    pub(crate) const EVENTS: Self = Self::bindings("publishing an event");
     pub(crate) const SUBSCRIPTION: Self = Self::declaring("a subscription", DEAD_LETTERS);
     pub(crate) const ORDERED_SUBSCRIPTION: Self =
         Self { to_declare: DEAD_LETTERS, ..Self::new("an ordered subscription", PARTITIONS) };
@@ -80,7 +81,7 @@ impl Need {
     pub(crate) const IMPORTING_DEAD_LETTERS: Self =
         Self::declaring("importing dead letters", &[LengthLimits]);
 
-    /// The need of a pattern that, in some configurations, only [warns](Self::warn) if it cannot check its bindings.
+    /// A missing binding would lose messages without an error.
     pub(crate) const fn bindings(pattern: &'static str) -> Self {
         Self::new(pattern, &[Bindings])
     }
@@ -100,13 +101,6 @@ impl Need {
 
     pub(crate) fn is_met(self, capabilities: &Capabilities) -> bool {
         self.missing(capabilities).next().is_none()
-    }
-
-    /// Logs what [`check`](Self::check) would return, for a pattern that can work without the capability.
-    pub(crate) fn warn(self, transport: &dyn Transport) {
-        if let Err(error) = self.check(transport) {
-            tracing::warn!(reason = error.message(), "messages can be lost without an error");
-        }
     }
 
     /// Fails with [`ErrorKind::Unsupported`] and the names of the pattern, the transport and all missing capabilities.

@@ -54,13 +54,17 @@ pub trait Event: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Types that this event had before it was renamed. Its handlers also receive those. Default: none.
     const FORMER_NAMES: &'static [&'static str] = &[];
 
+    /// Set by the derive: whether it has the option `key`.
+    #[doc(hidden)]
+    const DECLARES_KEY: Option<bool> = None;
+
     /// Names the [earlier form](crate::version) of this type, with [`Earlier::event`]. Default: none.
     fn earlier() -> Earlier<Self> {
         Earlier::none()
     }
 
     /// ID of the entity that the event belongs to. [Ordered subscriptions](super::Subscription::ordered_by_key) use
-    /// it as their key. Default: none.
+    /// it as their key, and other durable ones must be [`unordered`](super::Subscription::unordered). Default: none.
     fn aggregate_id(&self) -> Option<Cow<'_, str>> {
         None
     }

@@ -34,6 +34,8 @@ pub(super) struct RegisteredHandler {
     /// An event type or a pattern.
     pub(super) key: String,
     takes: Takes,
+    /// `None` for a pattern.
+    keyed_type: Option<fn() -> Option<&'static str>>,
     pub(super) is_batched: bool,
     pub(super) handler: Handler,
 }
@@ -52,6 +54,7 @@ impl RegisteredHandler {
         let register = |key: &str| Self {
             key: key.to_owned(),
             takes: takes.clone(),
+            keyed_type: Some(S::keyed_type),
             is_batched,
             handler: Arc::clone(handler),
         };
@@ -59,7 +62,7 @@ impl RegisteredHandler {
     }
 
     pub(super) fn of_pattern(key: String, handler: Handler) -> Self {
-        Self { key, takes: Takes::Pattern, is_batched: false, handler }
+        Self { key, takes: Takes::Pattern, keyed_type: None, is_batched: false, handler }
     }
 
     /// Returns `false` for an exact event type with a wildcard. The broker would treat it as a pattern, and it
@@ -67,6 +70,14 @@ impl RegisteredHandler {
     pub(super) fn is_valid(&self) -> bool {
         matches!(self.takes, Takes::Pattern)
             || !self.key.split('.').any(|word| word == "*" || word == "#")
+    }
+
+    /// Returns the reason for which its subscription must choose an order.
+    pub(super) fn needs_order(&self) -> Option<String> {
+        match self.keyed_type {
+            Some(keyed_type) => Some(format!("events of the type '{}' have a key", keyed_type()?)),
+            None => Some(format!("events that match '{}' can have a key", self.key)),
+        }
     }
 
     pub(super) fn matches(&self, event_type: &str) -> bool {
@@ -99,16 +110,12 @@ impl RegisteredHandler {
     }
 }
 
-/// Two handlers may be meant for different work, so that each misses the events of the other.
-pub(super) fn warn_of_unused_conversions(handlers: &[RegisteredHandler], queue: &str) {
+/// Returns a type whose events one handler would take from another, which converts them or has the type as a former name.
+pub(super) fn contested_type(handlers: &[RegisteredHandler]) -> Option<&str> {
     let typed = || handlers.iter().filter_map(|it| Some((&*it.key, it.accepts()?)));
-    for (event_type, accepts) in typed() {
-        if typed().any(|(name, other)| name == event_type && other.outranks(accepts, name)) {
-            tracing::warn!(
-                queue,
-                event_type,
-                "another handler takes the earlier events of a handler; if both must run, give each its own subscription"
-            );
-        }
-    }
+    typed().find_map(|(event_type, accepts)| {
+        let is_outranked =
+            typed().any(|(name, other)| name == event_type && other.outranks(accepts, name));
+        is_outranked.then_some(event_type)
+    })
 }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, panic::catch_unwind, sync::Arc};
 
 use bytes::Bytes;
 use postrider_core::Envelope;
@@ -9,7 +9,7 @@ use super::{
     former_names::aliases,
 };
 use crate::{
-    codec::{Codec, CodecError},
+    codec::{Codec, CodecError, placeholder::placeholder},
     consumer::Context,
     error::PublishError,
     message::MessageId,
@@ -105,6 +105,17 @@ pub trait EventSet: Sized + Send + Sync + 'static {
     #[doc(hidden)]
     const LISTS_FORMER_NAMES: bool = false;
 
+    /// Whether the derive of one of its events lacks the option `key`.
+    #[doc(hidden)]
+    const LACKS_KEY: bool = false;
+
+    /// Returns one of its types that is known to have a key.
+    #[doc(hidden)]
+    #[must_use]
+    fn keyed_type() -> Option<&'static str> {
+        None
+    }
+
     /// Decodes an event. Returns `None` if no variant has its type. An event with a type in
     /// [`TYPES`](Self::TYPES) is then dead-lettered.
     ///
@@ -120,6 +131,14 @@ pub trait EventSet: Sized + Send + Sync + 'static {
 impl<E: Event> EventSet for E {
     const TYPES: &'static [&'static str] = &[E::TYPE];
     const SINGLE_EVENT: Option<Versions<Self>> = Some(Versions::of_event());
+    const LACKS_KEY: bool = matches!(E::DECLARES_KEY, Some(false));
+
+    fn keyed_type() -> Option<&'static str> {
+        // A hand-written `aggregate_id` shows its key only for a value. It may panic at one that is made up.
+        let shows_key = || placeholder::<E>().is_some_and(|event| event.aggregate_id().is_some());
+        let probe = || cfg!(panic = "unwind") && catch_unwind(shows_key).unwrap_or(false);
+        E::DECLARES_KEY.unwrap_or_else(probe).then_some(E::TYPE)
+    }
 
     fn decode(event: &RawEvent) -> Result<Option<Self>, CodecError> {
         let (name, version, versions) =

@@ -21,6 +21,8 @@ use crate::{
 pub(super) struct Subscriber {
     pub(super) handlers: Vec<RegisteredHandler>,
     pub(super) ignores_unknown: bool,
+    /// Whether it must refuse events with a key.
+    pub(super) lacks_order: bool,
     pub(super) decoding: Decoding,
     /// Whether events without a handler are left to other consumers.
     pub(super) shares_queue: bool,
@@ -62,6 +64,14 @@ impl Process for Subscriber {
         let handlers = self.handlers.iter().filter(|it| runs(it, &event, choice)).count();
         if handlers == 0 {
             return self.handle_unknown(event.event_type(), &envelope.message, info);
+        }
+        if self.lacks_order && (envelope.message.key.is_some() || event.aggregate_id().is_some()) {
+            let why = format!(
+                "no order for the events '{}', which have a key (add `ordered_by_key` or `unordered` to the subscription)",
+                event.event_type()
+            );
+            let error = HandlerError::unsupported(why).with_code(codes::ORDER_NOT_CHOSEN);
+            return Disposition::NoHandler(error);
         }
         let context = |cancelled: &CancellationToken| {
             Context::new(Arc::clone(envelope), info.clone(), self.env.clone(), cancelled)

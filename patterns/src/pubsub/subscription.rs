@@ -16,10 +16,11 @@ use crate::{
 
 /// Event handlers of a service, with their retry policy and concurrency.
 ///
-/// Events are handled concurrently and therefore in no fixed order, unless the subscription is
-/// [ordered by key](Subscription::ordered_by_key). If several handlers match an event, they run in the order in
+/// Events are handled concurrently, and therefore in no fixed order. If they have a [key](Event::aggregate_id), a durable
+/// subscription must choose [`ordered_by_key`](Self::ordered_by_key) or [`unordered`](Self::unordered). If several handlers match an event, they run in the order in
 /// which they were added. If one fails, all run again on the next attempt. Of handlers for several
-/// [versions](crate::version) of a type, only those of one version run.
+/// [versions](crate::version) of a type, only those of one version run. The subscription does not start if
+/// one handler converts the events of another.
 ///
 /// Prefer `ServiceBuilder::event`, which creates the subscription. `ServiceBuilder::subscription` sets the options of this
 /// type.
@@ -38,6 +39,7 @@ pub struct Subscription {
     pub(super) middleware: MiddlewareStack,
     /// Number of queues over which events are distributed by key.
     pub(super) partitions: Option<u32>,
+    pub(super) is_unordered: bool,
     pub(super) key_failure: KeyFailure,
 }
 
@@ -58,6 +60,10 @@ impl Subscription {
     /// Events that are published during a lost connection are missed; see [`on_gap`](Self::on_gap). Events that
     /// wait for a retry stay in the process and count towards the concurrency. Failed events go to the dead-letter
     /// queue of `name`.
+    ///
+    /// Events with the same [key](Event::aggregate_id) are handled one at a time, in the order of their arrival, unless the
+    /// subscription is [`unordered`](Self::unordered). Waiting events count towards the [prefetch](Self::prefetch). A dead letter
+    /// blocks no key.
     pub fn ephemeral(name: impl Into<String>) -> Self {
         Self::new(Kind::Ephemeral { name: name.into() })
     }
@@ -77,6 +83,7 @@ impl Subscription {
             on_gap: None,
             middleware: MiddlewareStack::default(),
             partitions: None,
+            is_unordered: false,
             key_failure: KeyFailure::default(),
         }
     }
@@ -92,6 +99,9 @@ impl Subscription {
     }
 
     /// Adds a handler for all event types that match `pattern`. `*` matches one word, `#` any number of words.
+    ///
+    /// Such events can have a key, so a durable subscription must choose [`ordered_by_key`](Self::ordered_by_key) or
+    /// [`unordered`](Self::unordered).
     pub fn on_pattern<F, Fut>(mut self, pattern: impl Into<String>, handler: F) -> Self
     where
         F: Fn(RawEvent, Context) -> Fut + Send + Sync + 'static,
@@ -168,8 +178,7 @@ impl Subscription {
         self
     }
 
-    /// Handles events with the same [`aggregate_id`](Event::aggregate_id) one at a time, in order. Default:
-    /// unordered.
+    /// Handles events with the same [`aggregate_id`](Event::aggregate_id) one at a time, in order.
     ///
     /// Events are distributed by key over `partitions` queues (1 to 64). One instance consumes all partitions, and
     /// another takes over when it stops. Events without a key are unordered.
@@ -191,6 +200,22 @@ impl Subscription {
     pub fn ordered_by_key(mut self, partitions: u32) -> Self {
         self.partitions = Some(partitions);
         self
+    }
+
+    /// Lets events with the same [key](Event::aggregate_id) overtake each other, so that all instances share the load. It has no
+    /// effect together with [`ordered_by_key`](Self::ordered_by_key).
+    ///
+    /// A durable subscription with neither option does not start if it has a pattern, or a type with a key. If an event with a
+    /// key arrives anyway, it [waits](Self::wait_for_handler) for an instance that has chosen, and is then dead-lettered with the
+    /// code [`ORDER_NOT_CHOSEN`](codes::ORDER_NOT_CHOSEN).
+    pub fn unordered(mut self) -> Self {
+        self.is_unordered = true;
+        self
+    }
+
+    /// Whether events with a key could overtake each other, although the program has not allowed that.
+    pub(super) const fn lacks_order(&self) -> bool {
+        matches!(self.kind, Kind::Durable { .. }) && self.partitions.is_none() && !self.is_unordered
     }
 
     /// Sets how the later events of a key are treated after one was dead-lettered. Default:

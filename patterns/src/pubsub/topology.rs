@@ -8,6 +8,7 @@ use postrider_core::{
 
 use super::{
     Migration, Subscription,
+    handler::{RegisteredHandler, contested_type},
     partitions::{self, Partitions},
     subscription::Kind,
 };
@@ -184,7 +185,7 @@ pub(super) fn check(subscription: &Subscription, transport: &Arc<dyn Transport>)
     match subscription.kind {
         Kind::Durable { .. } => {
             Need::SUBSCRIPTION.check(&**transport)?;
-            subscription.retry.check_bindings(&**transport, "a subscription")?;
+            Need::bindings("a subscription").check(&**transport)?;
             RetryMode::check(&subscription.retry, subscription.delivery_limit, capabilities)
         }
         Kind::Ephemeral { .. } => {
@@ -222,10 +223,23 @@ fn check_options(subscription: &Subscription) -> Result<()> {
     if let Some(problem) = subscription.batching.problem(subscription.settings, queues) {
         return invalid(problem);
     }
-    match subscription.handlers.iter().find(|handler| !handler.is_valid()) {
-        Some(handler) => {
-            invalid(format!("the event type '{}' is a pattern; use on_pattern", handler.key))
-        }
-        None => Ok(()),
+    if let Some(handler) = subscription.handlers.iter().find(|handler| !handler.is_valid()) {
+        return invalid(format!("the event type '{}' is a pattern; use on_pattern", handler.key));
     }
+    if let Some(event_type) = contested_type(&subscription.handlers) {
+        return invalid(format!(
+            "one handler reads earlier events of the type '{event_type}', but another would take them from it; give each its own \
+             subscription, or remove the old handler, or remove `earlier` and `formerly` from the new type"
+        ));
+    }
+    if let Kind::Durable { name, .. } = &subscription.kind
+        && subscription.lacks_order()
+        && let Some(why) = subscription.handlers.iter().find_map(RegisteredHandler::needs_order)
+    {
+        return invalid(format!(
+            "{why}, so choose their order: add `.subscription({name:?}, |it| it.ordered_by_key(8))` to the service, or \
+             `.subscription({name:?}, |it| it.unordered())` if events with one key may overtake each other"
+        ));
+    }
+    Ok(())
 }

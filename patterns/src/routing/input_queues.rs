@@ -131,7 +131,7 @@ impl InputQueues {
     pub(super) fn check(&self, transport: &dyn Transport) -> Result<()> {
         self.settings.check()?;
         Need::ROUTING.check(transport)?;
-        self.retry.check_bindings(transport, "routing")?;
+        Need::bindings("routing").check(transport)?;
         RetryMode::check(&self.retry, self.delivery_limit, transport.capabilities())?;
         let mut names = self.queues.clone();
         names.sort_unstable();

@@ -21,7 +21,7 @@ pub(super) fn pass_on<'a>(
     if made.headers.get(VERSION).is_some() {
         return Ok(());
     }
-    let is_strict = defaults.has_strict_versions() == Some(true);
+    let is_strict = !defaults.is_lenient;
     let mut versions =
         sources.into_iter().map(|it| version_of(it, is_strict)).collect::<Result<Vec<_>, _>>()?;
     versions.sort_unstable();

@@ -431,7 +431,7 @@ impl LoopMonitor {
 
     fn mismatches(&self) -> impl Iterator<Item = Problem> {
         self.gauge.counters.tolerance.notices().into_iter().map(|what| {
-            let message = format!("{} has read {what}, so values may be wrong; add a conversion, or set `strict_versions`", self.part);
+            let message = format!("{} has read {what}, so values may be wrong; add a conversion, or remove `strict_versions(false)`", self.part);
             Problem::new(Severity::Notice, ProblemKind::Part, message).of_part(&self.part).about(&self.gauge.queue)
         })
     }

@@ -208,8 +208,7 @@ impl Part for Projection {
     }
 
     fn start(self: Box<Self>, transport: Arc<dyn Transport>) -> Starting {
-        let tolerance =
-            Tolerance::new(Defaults::of(&transport).has_strict_versions() == Some(true));
+        let tolerance = Tolerance::new(!Defaults::of(&transport).is_lenient);
         let (name, store) = (Self::name(&self).to_owned(), self.store());
         starting(async move {
             Ok(StartedProjection {

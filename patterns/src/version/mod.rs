@@ -4,8 +4,8 @@
 //!
 //! 1. A handler has that version.
 //! 2. A handler converts it, because its type names it as an [`Earlier`] form.
-//! 3. The handlers of the type know only one version, and can decode the message. They receive it, with a warning and a
-//!    notice in the health. [`Defaults::strict_versions`](crate::Defaults::strict_versions) disables this rule.
+//! 3. Only if [`Defaults::strict_versions`](crate::Defaults::strict_versions) is false: the handlers of the type know only one
+//!    version, and can decode the message. They receive it, with a warning and a notice in the health.
 //! 4. Otherwise an event or a task [waits](crate::Worker::wait_for_handler) for another instance, and a caller receives
 //!    the code [`UNKNOWN_VERSION`](crate::codes::UNKNOWN_VERSION).
 //!

@@ -16,7 +16,7 @@ const MAX_VERSIONS: usize = 16;
 const NOTICE_TIME: Duration = Duration::from_secs(24 * 3_600);
 
 /// Decides whether a handler receives a version that it does not know, and remembers when one has.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Tolerance {
     is_strict: bool,
     /// The check calls `EventSet::variant`, which a set that is only received may have left unimplemented.
@@ -32,9 +32,15 @@ struct Mismatch {
     until: Instant,
 }
 
+impl Default for Tolerance {
+    fn default() -> Self {
+        Self::new(true)
+    }
+}
+
 impl Tolerance {
     pub(crate) fn new(is_strict: bool) -> Self {
-        Self { is_strict, checks_sets: is_strict, ..Self::default() }
+        Self { is_strict, checks_sets: is_strict, mismatches: Mutex::default() }
     }
 
     pub(crate) fn of_entities(is_strict: bool) -> Self {
@@ -64,7 +70,7 @@ impl Tolerance {
                 message_type = name,
                 version,
                 expected,
-                "message read as another version, so its values may be wrong; add a conversion, or set `strict_versions`"
+                "message read as another version, so its values may be wrong; add a conversion, or remove `strict_versions(false)`"
             );
         }
         Ok(())
@@ -87,7 +93,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_counter_in_the_version_makes_one_bounded_notice_that_ends() {
-        let tolerance = Tolerance::default();
+        let tolerance = Tolerance::new(false);
         (2..1_000).for_each(|version| tolerance.admit("price", version, 1).unwrap());
         let [notice] = &tolerance.notices()[..] else { panic!("not one notice") };
         assert!(notice.ends_with("16, 17 of 'price' as version 1"), "{notice}");

@@ -338,7 +338,7 @@ impl Worker {
     fn state_demand(&self, counters: &Counters, defaults: &Defaults) {
         let Some(store) = &self.store else { return };
         counters.demand.lane.get_or_init(|| self.queue.clone());
-        let known = self.handlers.known(defaults.has_strict_versions() == Some(true));
+        let known = self.handlers.known(!defaults.is_lenient);
         counters.demand.handlers.get_or_init(|| (known, self.shares_queue));
         let is_watched = self.is_store_default && store.supports(StoreFeature::Tenants);
         if !is_watched || self.stored_type.is_some() {

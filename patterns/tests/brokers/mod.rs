@@ -11,14 +11,15 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use postrider_core::{Capability, Env, ErrorKind, Transport};
 use postrider_patterns::{
-    Defaults, Naming, PublishError, RpcError, RpcServer, Saga, SagaClient, Sagas, Store,
-    saga::SagaStatus, store::InMemoryStore,
+    Defaults, EventBus, Naming, PublishError, RetryPolicy, RpcError, RpcServer, Saga, SagaClient,
+    Sagas, Store, Subscription, saga::SagaStatus, store::InMemoryStore,
 };
 use postrider_testkit::restricted;
 use postrider_transport_inmemory::{Broker, InMemory};
 use tokio::time::{sleep, timeout};
 
 use self::scenarios::{Outcome, PATTERNS, Pattern, Stage};
+use crate::support::Paid;
 
 const PAGE: &str = include_str!("../../../docs/brokers.md");
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -140,7 +141,7 @@ async fn patterns_work_without_a_capability_or_name_it() {
         for &capability in Capability::ALL.iter().filter(|it| **it != Capability::Topology) {
             let Err(error) = run_in_memory(pattern, Some(capability)).await else { continue };
             assert_refusal(&*error, pattern, ["memory", &format!("`{capability}`")]);
-            // The guide explains bindings apart, because some patterns only warn without them.
+            // The guide explains bindings apart, because each pattern with an exchange needs them.
             needs.extend((capability != Capability::Bindings).then(|| format!("`{capability}`")));
         }
         found.push((pattern.title, needs.join(", ")));
@@ -173,6 +174,32 @@ async fn a_call_that_began_on_another_broker_is_stuck_until_it_can_be_sent() {
     let _running = (server.start(&full).await.unwrap(), start(&full).await);
     sleep(30 * TIMEOUT).await;
     assert_eq!(status().await.status, SagaStatus::Completed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_relies_on_bindings_that_it_cannot_trust() {
+    let broker = Broker::new(Env::simulated(1));
+    let transport =
+        restricted::without(Arc::new(InMemory::connect_to(&broker).unwrap()), Capability::Bindings);
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
+    let (bus, paid) = (EventBus::new(&transport).await.unwrap(), Paid { order: 7 });
+    let subscription = Subscription::durable("mail", "paid").retry(RetryPolicy::never());
+    let commands = RpcServer::commands("shop").method_named("pay", async |(): (), _| Ok(()));
+    for error in [
+        bus.publish(&paid).await.unwrap_err().to_string(),
+        bus.outbox(&paid).unwrap_err().to_string(),
+        bus.subscribe(subscription.on(async |_: Paid, _| Ok(()))).await.unwrap_err().to_string(),
+        commands.start(&transport).await.unwrap_err().to_string(),
+        Sagas::new(&transport, &store)
+            .publish_events(true)
+            .on("none", async |_: Saga, (): ()| Ok(()))
+            .start()
+            .await
+            .unwrap_err()
+            .to_string(),
+    ] {
+        assert!(error.contains("needs bindings"), "{error}");
+    }
 }
 
 mod servers {

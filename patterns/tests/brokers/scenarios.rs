@@ -245,8 +245,9 @@ async fn gathering(Stage { transport, .. }: Stage) -> Outcome {
 }
 
 async fn commands(Stage { transport, .. }: Stage) -> Outcome {
+    let bus = CommandBus::new(&transport).await?;
     let server = RpcServer::commands("maths").method(double).start(&transport).await?;
-    assert_eq!(CommandBus::new(&transport).await?.send("one", &SEVEN).await?, 14);
+    assert_eq!(bus.send("one", &SEVEN).await?, 14);
     server.stop(STOP).await;
     Ok(())
 }

@@ -275,6 +275,7 @@ async fn full_dead_letter_queue_pauses_the_partition_of_an_ordered_subscription(
     let bus = world.bus(&transport).await;
     let handled = log.clone();
     let subscription = Subscription::durable("ledger", "orders")
+        .unordered()
         .on(move |event: Created, _| {
             handled.push(event.order);
             async { Err(HandlerError::invalid("never")) }

@@ -7,7 +7,9 @@ use postrider_core::{
 };
 use postrider_patterns::{
     Config, DeadLetterFilter, KeyFailure, RedriveOptions, RpcClient, RpcServer, StreamReceiver,
-    Subscription, headers,
+    Subscription,
+    config::ConfigPublisher,
+    headers,
     routing::{Aggregator, Completion, Condition, Field, Route, Router, Rule, Splitter},
 };
 use serde_json::Value;
@@ -24,6 +26,7 @@ tests! {
         ignores_a_malformed_reply,
         dead_letters_malformed_messages_instead_of_routing_them,
         ignores_malformed_config_values,
+        a_malformed_retained_setting_is_rejected,
         rejects_a_malformed_stream_offer,
         does_not_redrive_malformed_dead_letters;
 }
@@ -56,7 +59,7 @@ async fn dead_letters_malformed_tasks_and_events(world: &World) {
     let worker = worker.start(&transport).await.unwrap();
     let mut subscriptions = Vec::new();
     for (name, subscription) in [
-        ("billing", Subscription::durable("billing", "orders")),
+        ("billing", Subscription::durable("billing", "orders").unordered()),
         ("ledger", Subscription::durable("ledger", "orders").ordered_by_key(1)),
         ("watch", Subscription::ephemeral("watch")),
     ] {
@@ -155,6 +158,19 @@ async fn ignores_malformed_config_values(world: &World) {
     publish(&*transport, address.clone(), malformed).await;
     publish(&*transport, address, value("2", 1)).await;
     assert_eq!(config.ready().await.unwrap().value, 2);
+}
+
+async fn a_malformed_retained_setting_is_rejected(world: &World) {
+    let transport = connect(world).await;
+    let publisher = ConfigPublisher::new(&transport, "shop", "limit").await.unwrap();
+    publisher.publish(&7_u32).await.unwrap();
+    let value = malformed("8").with_type("config.value").with_header(headers::CONFIG_VERSION, 2);
+    publish(&*transport, Address::exchange("config", "value.shop.limit"), value).await;
+    let config =
+        Config::builder("shop", "limit").default_value(0_u32).start(&transport).await.unwrap();
+    assert_eq!(config.current().unwrap().value, 7);
+    assert!(config.rejection().unwrap().reason.contains(REASON));
+    assert!(publisher.current().await.unwrap_err().to_string().contains(REASON));
 }
 
 async fn rejects_a_malformed_stream_offer(world: &World) {

@@ -55,7 +55,7 @@ async fn start_all_patterns(world: &World, transport: &Arc<dyn Transport>) -> Ru
     let service = Service::new("mail", transport)
         .worker(worker())
         .rpc(RpcServer::new("mail").method_named("ping", |(): (), _| async { Ok(()) }))
-        .subscription(&bus, handling(Subscription::durable("mail", "all")))
+        .subscription(&bus, handling(Subscription::durable("mail", "all").unordered()))
         .subscription(&bus, handling(Subscription::durable("mail", "ordered").ordered_by_key(2)))
         .subscription(&bus, handling(Subscription::ephemeral("live")))
         .router(Router::filter("inbox", Condition::Always, Route::queue("job")))

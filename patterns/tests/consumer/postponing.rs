@@ -100,7 +100,11 @@ async fn reaches_only_its_own_subscription(world: &World) {
     let (billing, shipping) = (Log::default(), Log::default());
     shipping.push(0);
     let subscribe = |name, log| {
-        bus.subscribe(postponing_once(Subscription::durable(name, "orders"), MOMENT, log))
+        bus.subscribe(postponing_once(
+            Subscription::durable(name, "orders").unordered(),
+            MOMENT,
+            log,
+        ))
     };
     let first = subscribe("billing", &billing).await.unwrap();
     let second = subscribe("shipping", &shipping).await.unwrap();

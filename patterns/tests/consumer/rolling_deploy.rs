@@ -286,7 +286,7 @@ async fn deploy(
 }
 
 async fn a_new_event_waits_for_the_next_release(world: &World) {
-    let subscription = || Subscription::durable("billing", "orders").concurrency(1);
+    let subscription = || Subscription::durable("billing", "orders").unordered().concurrency(1);
     let events = deploy((world, &world.transport().await), subscription, 2).await;
     assert_eq!(events, [("created", 1), ("created", 2), ("refunded", 1)]);
 }

@@ -55,7 +55,8 @@ async fn handlers_of_all_patterns_share_a_state(world: &World) {
     }
     running.push(world.worker().on(with_state(&calls, work)).start(&transport).await.unwrap());
     let bus = world.bus(&transport).await;
-    let subscription = Subscription::durable("a", "orders").on(with_state(&calls, created));
+    let subscription =
+        Subscription::durable("a", "orders").unordered().on(with_state(&calls, created));
     running.push(bus.subscribe(subscription).await.unwrap());
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
     let sagas = Sagas::new(&transport, &store).on("take_order", with_state(&calls, take_order));

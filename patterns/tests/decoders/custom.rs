@@ -83,7 +83,7 @@ async fn emit(world: &World, transport: &Arc<dyn Transport>, message: Message) {
 async fn retries_dead_letters_and_redrives_keep_the_original(world: &World) {
     let (transport, log) = (world.transport().await, Log::default());
     let (bus, attempts) = (world.bus(&transport).await, log.clone());
-    let subscription = Subscription::durable("billing", "orders").decoder(words);
+    let subscription = Subscription::durable("billing", "orders").unordered().decoder(words);
     let subscription = subscription.retry(three_attempts()).on(move |event: Created, context| {
         attempts.push((event.order, context.message_id().map(str::to_owned)));
         ready(if attempts.len() > 3 { Ok(()) } else { Err(HandlerError::transient("closed")) })
@@ -195,7 +195,8 @@ async fn reports_go_only_where_the_decoder_sends_them(world: &World) {
 
 async fn a_shared_queue_loses_nothing_in_a_long_outage_of_the_other_consumer(world: &World) {
     let transport = world.transport().await;
-    let subscription = Subscription::durable("billing", "orders").decoder(words).share_queue();
+    let subscription =
+        Subscription::durable("billing", "orders").unordered().decoder(words).share_queue();
     let subscription = subscription.on(|_: Created, _| ready(Ok(())));
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
     emit(world, &transport, line("order.paid 7")).await;
@@ -223,7 +224,8 @@ async fn decoded_keys_order_block_and_drain_events(world: &World) {
             Ok(())
         }
     };
-    let subscription = Subscription::durable("billing", "orders").decoder(words).on(handler);
+    let subscription =
+        Subscription::durable("billing", "orders").unordered().decoder(words).on(handler);
     let _running = bus.subscribe(subscription.ordered_by_key(2)).await.unwrap();
     for (body, key) in [
         ("boom", "a"),
@@ -246,7 +248,8 @@ async fn decoded_keys_order_block_and_drain_events(world: &World) {
 
 async fn subscriptions_refuse_early_and_expired_events(world: &World) {
     let transport = world.transport().await;
-    let subscription = Subscription::durable("billing", "orders").decoder(words).concurrency(1);
+    let subscription =
+        Subscription::durable("billing", "orders").unordered().decoder(words).concurrency(1);
     let subscription = subscription.on(|_: Created, _| ready(Ok(())));
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
     let (past, future) = ("2020-01-01T00:00:00Z", "2100-01-01T00:00:00Z");
@@ -283,7 +286,7 @@ async fn a_service_handles_both_formats(world: &World) {
 
 async fn only_unordered_durable_subscriptions_share_their_queue(world: &World) {
     let bus = world.bus(&world.transport().await).await;
-    let durable = || Subscription::durable("billing", "orders");
+    let durable = || Subscription::durable("billing", "orders").unordered();
     for subscription in [
         Subscription::ephemeral("orders"),
         durable().ordered_by_key(1),

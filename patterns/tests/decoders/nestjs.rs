@@ -18,7 +18,8 @@ async fn patterns_become_types_and_requests_are_dead_lettered(world: &World) {
     let (transport, log) = (world.transport().await, Log::default());
     let (bus, seen) = (world.bus(&transport).await, log.clone());
     let nest = NestJs::new().id_field("eventId").key_field("order");
-    let subscription = Subscription::durable("billing", "orders").decoder(nest).concurrency(1);
+    let subscription =
+        Subscription::durable("billing", "orders").unordered().decoder(nest).concurrency(1);
     let subscription = subscription.on_pattern("#", move |event: RawEvent, _| {
         let data: Value = event.data().unwrap();
         seen.push(json!([event.event_type(), event.event_id(), event.aggregate_id(), data]));

@@ -21,7 +21,7 @@ pub(super) async fn read<T: Serialize + DeserializeOwned>(
 ) -> Result<Value, String> {
     let (transport, log) = (world.transport().await, Log::default());
     let (name, seen) = (transport.env().new_id().to_string(), log.clone());
-    let subscription = Subscription::durable("reader", name.clone()).decoder(decoder);
+    let subscription = Subscription::durable("reader", name.clone()).unordered().decoder(decoder);
     let subscription = subscription.on_pattern("#", move |it: RawEvent, _| {
         let event = |data: T| {
             json!([it.event_type(), it.event_id(), it.aggregate_id(), it.version(), data])

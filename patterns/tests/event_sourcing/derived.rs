@@ -219,8 +219,8 @@ async fn a_state_from_an_unknown_version_is_no_snapshot() {
     let (store, accounts) = in_memory();
     let new = Repository::<Converting>::new(&store).with_snapshots(2);
     new.update("7", record(|| InEuros::Deposited(1))).await.unwrap();
-    pay_in(&accounts.with_snapshots(2), "7", 0).await;
-    assert_eq!(new.load("7").await.unwrap().balance, 100);
+    pay_in(&accounts.strict_versions(false).with_snapshots(2), "7", 0).await;
+    assert_eq!(new.strict_versions(false).load("7").await.unwrap().balance, 100);
 }
 
 #[tokio::test]

@@ -1,10 +1,13 @@
 use postrider_core::{Binding, Exchange, Queue, Topology};
-use postrider_patterns::{Codec, Defaults, EventBus, OutboxRelay, store::EventQuery};
+use postrider_patterns::{
+    Aggregate, Codec, Defaults, Entity, EventBus, OutboxRelay, Repository, store::EventQuery,
+};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
     event_sourcing::{deposit, in_memory, withdraw},
-    support::{World, take},
+    support::{Paid, World, take},
 };
 
 #[tokio::test(start_paused = true)]
@@ -52,4 +55,35 @@ async fn messages_belong_to_the_tenant_of_their_bus() {
     deposit(&mut account, 5).unwrap();
     let messages = accounts.changes(&account).unwrap().messages;
     assert!(messages.iter().map(|message| message.tenant.as_str()).eq(["shop", "audit"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_repository_saves_an_event_without_the_publishing_that_its_entity_configures() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Order(u64);
+
+    impl Aggregate for Order {
+        const TYPE: &'static str = "order";
+        type Event = Paid;
+
+        fn apply(&mut self, _: &Paid) {
+            self.0 += 1;
+        }
+
+        fn configure_repository(orders: Repository<Self>, bus: &EventBus) -> Repository<Self> {
+            orders.with_snapshots(1).publish_to(bus)
+        }
+    }
+
+    let (store, mut order) = (in_memory().0, Entity::<Order>::new("7"));
+    order.record(Paid { order: 7 });
+    let plain = Repository::new(&store);
+    let error = plain.save(&mut order).await.unwrap_err();
+    assert!(error.message().contains("`Repository::with_bus`"), "{error}");
+    assert_eq!(plain.load("7").await.unwrap().version(), 0);
+
+    let bus = EventBus::new(&World::in_memory().transport().await).await.unwrap();
+    Repository::with_bus(&store, &bus).with_snapshots(1).save(&mut order).await.unwrap();
+    assert_eq!(store.messages(0, 9).await.unwrap().len(), 1);
+    assert_eq!(plain.load("7").await.unwrap().0, 1);
 }

@@ -52,7 +52,7 @@ async fn ephemeral_subscription_reports_a_gap_after_each_connection_loss(world: 
 async fn durable_subscription_survives_connection_loss_and_ends_without_its_queue(world: &World) {
     let (connection, other) = (world.connect().await, world.transport().await);
     let (bus, log) = (world.bus(&other).await, Log::default());
-    let subscription = recording(Subscription::durable("billing", "orders"), &log);
+    let subscription = recording(Subscription::durable("billing", "orders").unordered(), &log);
     let running = world.bus(&connection.transport).await.subscribe(subscription).await.unwrap();
     for order in 1..4 {
         connection.cut().await;
@@ -85,7 +85,8 @@ async fn panicking_gap_handler_receives_the_next_gap(world: &World) {
 
 async fn subscription_ends_when_its_transport_closes(world: &World) {
     let transport = world.transport().await;
-    let subscription = recording(Subscription::durable("billing", "orders"), &Log::default());
+    let subscription =
+        recording(Subscription::durable("billing", "orders").unordered(), &Log::default());
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();
     let ending = timeout(SECOND, running.ended());
     let (ended, closed) = tokio::join!(ending, transport.close(5 * SECOND));
@@ -98,15 +99,16 @@ async fn closing_the_transport_waits_for_running_handlers(world: &World) {
     let (transport, other) = (world.transport().await, world.transport().await);
     let bus = world.bus(&transport).await;
     let (next, (sender, mut started)) = (bus.clone(), mpsc::channel(1));
-    let orders = Subscription::durable("billing", "orders").on(move |event: Created, _| {
-        let (sender, next) = (sender.clone(), next.clone());
-        async move {
-            sender.send(()).await?;
-            sleep(SECOND).await;
-            next.publish(&Paid { order: event.order }).await?;
-            Ok(())
-        }
-    });
+    let orders =
+        Subscription::durable("billing", "orders").unordered().on(move |event: Created, _| {
+            let (sender, next) = (sender.clone(), next.clone());
+            async move {
+                sender.send(()).await?;
+                sleep(SECOND).await;
+                next.publish(&Paid { order: event.order }).await?;
+                Ok(())
+            }
+        });
     let running = bus.subscribe(orders).await.unwrap();
     bus.publish(&Created { order: 1 }).await.unwrap();
     started.recv().await.unwrap();
@@ -120,7 +122,7 @@ async fn confirmed_events_arrive_while_other_subscriptions_end(world: &World) {
     let (one, other) = (world.transport().await, world.transport().await);
     let (bus, dashboards) = (world.bus(&one).await, world.bus(&other).await);
     let (log, is_done) = (Log::default(), AtomicBool::new(false));
-    let durable = recording(Subscription::durable("mail", "all"), &log);
+    let durable = recording(Subscription::durable("mail", "all").unordered(), &log);
     let _running = bus.subscribe(durable).await.unwrap();
     let subscribing = async {
         for _ in 0..10 {

@@ -31,7 +31,8 @@ async fn every_subscription_receives_each_event_once(world: &World) {
     for service in ["billing", "shipping"] {
         let (log, mut instances) = (Log::default(), Vec::new());
         for bus in &buses {
-            let orders = Subscription::durable(service, "orders").concurrency(1).prefetch(1);
+            let orders =
+                Subscription::durable(service, "orders").unordered().concurrency(1).prefetch(1);
             instances.push(bus.subscribe(recording(orders, &log)).await.unwrap());
         }
         services.push((log, instances));
@@ -60,7 +61,8 @@ async fn every_subscription_receives_each_event_once(world: &World) {
 async fn durable_subscription_keeps_events_while_it_is_stopped(world: &World) {
     let transport = world.transport().await;
     let (bus, log) = (world.bus(&transport).await, Log::default());
-    let orders = || recording(Subscription::durable("billing", "orders").concurrency(1), &log);
+    let orders =
+        || recording(Subscription::durable("billing", "orders").unordered().concurrency(1), &log);
     let running = bus.subscribe(orders()).await.unwrap();
     bus.publish(&Created { order: 1 }).await.unwrap();
     eventually(|| log.items(), |orders| *orders == [1]).await;
@@ -82,6 +84,7 @@ async fn handlers_run_in_the_order_of_registration(world: &World) {
     let (bus, log) = (world.bus(&transport).await, Log::default());
     let (first, second, raw) = (log.clone(), log.clone(), log.clone());
     let subscription = Subscription::durable("audit", "all")
+        .unordered()
         .concurrency(1)
         .on(move |event: Created, _| {
             first.push(format!("first {}", event.order));
@@ -109,13 +112,15 @@ async fn published_events_have_causation_and_correlation_ids(world: &World) {
     let transport = world.transport().await;
     let (bus, log) = (world.bus(&transport).await, Log::default());
     let (next, messages) = (bus.clone(), log.clone());
-    let created = Subscription::durable("billing", "orders").on(move |event: Created, context| {
-        let next = next.clone();
-        async move {
-            next.publish_from(&context, &Paid { order: event.order }).await?;
-            Ok(())
-        }
-    });
+    let created = Subscription::durable("billing", "orders").unordered().on(
+        move |event: Created, context| {
+            let next = next.clone();
+            async move {
+                next.publish_from(&context, &Paid { order: event.order }).await?;
+                Ok(())
+            }
+        },
+    );
     let paid = Subscription::durable("shipping", "paid").on(move |_: Paid, context: Context| {
         messages.push(context.message().clone());
         async { Ok(()) }
@@ -135,7 +140,8 @@ async fn publishing_without_subscribers_succeeds(world: &World) {
 
 async fn handles_both_codecs_and_minimal_messages(world: &World) {
     let (transport, log) = (world.transport().await, Log::default());
-    let orders = recording(Subscription::durable("billing", "orders").concurrency(1), &log);
+    let orders =
+        recording(Subscription::durable("billing", "orders").unordered().concurrency(1), &log);
     let running = world.bus(&transport).await.subscribe(orders).await.unwrap();
     for (order, codec) in [(1, Codec::Json), (2, Codec::MessagePack)] {
         let bus = EventBus::new(&with_codec(&transport, codec)).await.unwrap();
@@ -154,17 +160,18 @@ async fn handles_both_codecs_and_minimal_messages(world: &World) {
 
 async fn rejects_invalid_subscriptions(world: &World) {
     let bus = world.bus(&world.transport().await).await;
-    let orders = || recording(Subscription::durable("billing", "orders"), &Log::default());
+    let orders =
+        || recording(Subscription::durable("billing", "orders").unordered(), &Log::default());
     let over_the_limit =
         RetryPolicy::never().with_class(ErrorClass::Unavailable, Retries::new(0, 30));
     for subscription in [
-        Subscription::durable("billing", "orders"),
+        Subscription::durable("billing", "orders").unordered(),
         orders().retry(RetryPolicy::default().with_delayed(100)),
         orders().retry(over_the_limit),
         orders().concurrency(0),
         orders().on_gap(|_| async { Ok(()) }),
         // Its queue would be that of the subscription 'eu.orders' of the service 'shop'.
-        recording(Subscription::durable("shop.eu", "orders"), &Log::default()),
+        recording(Subscription::durable("shop.eu", "orders").unordered(), &Log::default()),
     ] {
         let error = bus.subscribe(subscription).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");

@@ -58,16 +58,18 @@ async fn publishes_and_receives_events_as_an_enum(world: &World) {
     let bus = world.bus(&transport).await;
     let (all, names) = (Log::default(), Log::default());
     let log = all.clone();
-    let any = Subscription::durable("ledger", "all").on_any(move |event: OrderEvent, context| {
-        let caused = context.message().causation_id.is_some();
-        log.push(match event {
-            OrderEvent::Created(_) => ("created", caused),
-            OrderEvent::Renamed(_) => ("renamed", caused),
-        });
-        async { Ok(()) }
-    });
+    let any = Subscription::durable("ledger", "all").unordered().on_any(
+        move |event: OrderEvent, context| {
+            let caused = context.message().causation_id.is_some();
+            log.push(match event {
+                OrderEvent::Created(_) => ("created", caused),
+                OrderEvent::Renamed(_) => ("renamed", caused),
+            });
+            async { Ok(()) }
+        },
+    );
     let (log, next) = (names.clone(), bus.clone());
-    let one = Subscription::durable("ledger", "one");
+    let one = Subscription::durable("ledger", "one").unordered();
     let one = one.on_pattern("order.renamed", move |raw, context| {
         let (log, next) = (log.clone(), next.clone());
         async move {
@@ -91,6 +93,7 @@ async fn publishes_and_receives_events_as_an_enum(world: &World) {
 async fn dead_letters_events_that_the_enum_cannot_decode(world: &World) {
     let transport = world.transport().await;
     let subscription = Subscription::durable("ledger", "all")
+        .unordered()
         .on_any(|event: OrderEvent, _| async move { panic!("{event:?} was decoded") });
     let subscription = subscription.wait_for_handler(SECOND);
     let running = world.bus(&transport).await.subscribe(subscription).await.unwrap();

@@ -30,7 +30,7 @@ tests! {
 }
 
 fn orders(log: &Log<u64>) -> Subscription {
-    recording(Subscription::durable("billing", "orders").concurrency(1), log)
+    recording(Subscription::durable("billing", "orders").unordered().concurrency(1), log)
 }
 
 async fn bus_on(world: &World, exchange: Exchange) -> (Arc<dyn Transport>, EventBus) {
@@ -52,7 +52,9 @@ async fn uses_a_direct_exchange_without_patterns(world: &World) {
     bus.publish(&Created { order: 1 }).await.unwrap();
     eventually(|| log.items(), |orders| *orders == [1]).await;
 
-    let all = Subscription::durable("audit", "all").on_pattern("order.*", |_, _| async { Ok(()) });
+    let all = Subscription::durable("audit", "all")
+        .unordered()
+        .on_pattern("order.*", |_, _| async { Ok(()) });
     let error = bus.subscribe(all).await.unwrap_err();
     assert!(error.kind() == ErrorKind::Mismatch && error.message().contains("order.*"), "{error}");
 }
@@ -86,7 +88,8 @@ async fn subscribers(world: &World) -> Vec<(Running, Log<u64>)> {
     let mut subscribers = Vec::new();
     for name in ["a", "b", "c"] {
         let (bus, log) = (world.bus(&world.transport().await).await, Log::default());
-        let subscription = recording(Subscription::durable(name, "orders").concurrency(1), &log);
+        let subscription =
+            recording(Subscription::durable(name, "orders").unordered().concurrency(1), &log);
         subscribers.push((bus.subscribe(subscription).await.unwrap(), log));
         sleep(SECOND * 3 / 10).await;
     }
@@ -203,8 +206,10 @@ async fn outbox_waits_for_all_subscriptions_after_a_publisher_has_restored_the_e
     let _relay = OutboxRelay::new(&store).start(&transport).await.unwrap();
     remove_exchange(world, &*transport).await;
     bus.publish(&Paid { order: 0 }).await.unwrap_err();
-    let _bound =
-        bus.subscribe(recording(Subscription::durable("audit", "orders"), &log)).await.unwrap();
+    let _bound = bus
+        .subscribe(recording(Subscription::durable("audit", "orders").unordered(), &log))
+        .await
+        .unwrap();
     store.commit(bus.outbox(&Created { order: 1 }).unwrap()).await.unwrap();
     eventually(|| log.items(), |orders| *orders == [1, 1]).await;
 }

@@ -30,7 +30,7 @@ tests! {
 }
 
 fn orders() -> Subscription {
-    Subscription::durable("billing", "orders")
+    Subscription::durable("billing", "orders").unordered()
 }
 
 async fn dead_letters_or_ignores_unknown_events(world: &World) {

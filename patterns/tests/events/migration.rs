@@ -47,7 +47,7 @@ impl Event for Booked {
 /// Zero partitions stand for a subscription that is not ordered.
 fn ledger(partitions: u32, log: &Log<u64>) -> Subscription {
     let log = log.clone();
-    let ledger = Subscription::durable("ledger", "accounts").concurrency(1);
+    let ledger = Subscription::durable("ledger", "accounts").unordered().concurrency(1);
     let ledger = ledger.on(move |event: Booked, context: Context| {
         assert_eq!(context.address().routing_key(), Booked::TYPE);
         log.push(event.number);
@@ -119,7 +119,8 @@ async fn moves_the_events_that_wait_for_a_handler(world: &World) {
     let (transport, log) = (world.transport().await, Log::default());
     let bus = world.bus(&transport).await;
     bus.subscribe(ledger(0, &log)).await.unwrap().stop(30 * SECOND).await;
-    let other = Subscription::durable("ledger", "accounts").on(async |_: Created, _| Ok(()));
+    let other =
+        Subscription::durable("ledger", "accounts").unordered().on(async |_: Created, _| Ok(()));
     let running = bus.subscribe(other).await.unwrap();
     bus.publish_all(&events(0..20)).await.unwrap();
     let unhandled = Unhandled::of(&transport, queue(world));

@@ -5,6 +5,7 @@ mod delivery;
 mod event_set;
 mod exchanges;
 mod failures;
+mod keys;
 mod migration;
 mod ordering;
 mod tap;
@@ -26,6 +27,7 @@ pub(crate) const MODULES: &[&[Test]] = &[
     delivery::TESTS,
     event_set::TESTS,
     exchanges::TESTS,
+    keys::TESTS,
     migration::TESTS,
     failures::TESTS,
     connections::TESTS,

@@ -150,10 +150,12 @@ async fn tasks_and_events_are_published_after_their_commit(world: &World) {
     let (bus, tasks) = (world.bus(&transport).await, world.work_queue(&transport).await);
     let (store, events) = (new_store(&transport), Log::default());
     let log = events.clone();
-    let billing = Subscription::durable("billing", "orders").on(move |event: Created, context| {
-        log.push((event.order, context.message().causation_id.clone()));
-        ready(Ok(()))
-    });
+    let billing = Subscription::durable("billing", "orders").unordered().on(
+        move |event: Created, context| {
+            log.push((event.order, context.message().causation_id.clone()));
+            ready(Ok(()))
+        },
+    );
     let _billing = bus.subscribe(billing).await.unwrap();
     let committing = Arc::clone(&store);
     let worker = world.worker().on(move |job: Job, context: Context| {

@@ -96,10 +96,11 @@ async fn each_virtual_host_gets_its_own_events(world: &World) {
     for (program, first) in Program::new(world, ["a", "b"]).await.into_iter().zip([0, 100]) {
         let (bus, orders) = (EventBus::new(&program.transport).await.unwrap(), Log::default());
         let log = orders.clone();
-        let billing = Subscription::durable("billing", "orders").on(move |event: Created, _| {
-            log.push(event.order);
-            async { Ok(()) }
-        });
+        let billing =
+            Subscription::durable("billing", "orders").unordered().on(move |event: Created, _| {
+                log.push(event.order);
+                async { Ok(()) }
+            });
         running.push((bus.subscribe(billing).await.unwrap(), program.relay().await));
         sleep(SECOND).await;
         for order in first..first + 20 {

@@ -171,7 +171,7 @@ async fn parts_do_not_inherit_deduplication_keys(world: &World) {
 
 async fn lists_keep_their_version_and_functions_must_state_it(world: &World) {
     let transport = world.transport().await;
-    let transport = Defaults::of(&transport).strict_versions(true).on(&transport);
+
     world.declare(&*transport, "whole").await;
     let list = Splitter::list(world.input("orders"), Field::body("data"), world.to("lines"));
     let silent =

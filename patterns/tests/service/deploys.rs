@@ -46,7 +46,7 @@ async fn answer<R>(_: R, _: Context) -> Result<(), HandlerError> {
 
 async fn a_request_that_an_old_instance_refuses_reaches_a_new_one(world: &World) {
     let transport = world.transport().await;
-    let transport = Defaults::of(&transport).strict_versions(true).on(&transport);
+
     let servers =
         || [RpcServer::new("bank"), RpcServer::commands("bank"), RpcServer::queries("bank")];
     let mut running = Vec::new();

@@ -86,7 +86,7 @@ async fn takes_no_tasks_or_events_while_a_response_is_open(world: &World) {
     let (bus, received) = (world.bus(&transport).await, Log::default());
     let mut service = with_open_response(&transport).worker(gate.handle(worker()));
     for (kind, subscription) in [
-        ("durable", Subscription::durable("mail", "welcome")),
+        ("durable", Subscription::durable("mail", "welcome").unordered()),
         ("ordered", Subscription::durable("mail", "history").ordered_by_key(2)),
         ("ephemeral", Subscription::ephemeral("cache")),
     ] {

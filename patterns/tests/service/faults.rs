@@ -162,7 +162,10 @@ async fn start_all(world: &World, own: &Arc<dyn Store>, work: &Work) -> RunningS
         .worker(work.worker::<TICK>().store(own))
         .worker(batches)
         .worker(caller)
-        .subscription(&bus, work.subscription("event", Subscription::durable("mail", "event")))
+        .subscription(
+            &bus,
+            work.subscription("event", Subscription::durable("mail", "event").unordered()),
+        )
         .subscription(&bus, work.subscription("ordered", ordered))
         .subscription(&bus, work.subscription("ephemeral", Subscription::ephemeral("log")))
         .rpc(server)

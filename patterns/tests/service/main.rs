@@ -56,7 +56,7 @@ fn server() -> RpcServer {
 }
 
 fn welcome() -> Subscription {
-    Subscription::durable("mail", "welcome").on(|_: Created, _| async { Ok(()) })
+    Subscription::durable("mail", "welcome").unordered().on(|_: Created, _| async { Ok(()) })
 }
 
 fn announcement() -> Announcement {

@@ -58,7 +58,7 @@ impl Program {
 
     fn billing(&self) -> Subscription {
         let orders = self.orders.clone();
-        Subscription::durable("billing", "orders").on(move |event: Created, _| {
+        Subscription::durable("billing", "orders").unordered().on(move |event: Created, _| {
             orders.push(event.order);
             async { Ok(()) }
         })
@@ -155,10 +155,11 @@ async fn handlers_wait_for_the_sagas_of_their_service(world: &World) {
     let worker = world.worker().on(with_state(&handle, async |sagas: SagasHandle, job: Job, _| {
         Ok(sagas.get().await?.start_saga("double", "job", &job.number).await?)
     }));
-    let audit = Subscription::durable("audit", "sagas").on(move |event: SagaCompleted, _| {
-        log.push(event.saga_id);
-        async { Ok(()) }
-    });
+    let audit =
+        Subscription::durable("audit", "sagas").unordered().on(move |event: SagaCompleted, _| {
+            log.push(event.saga_id);
+            async { Ok(()) }
+        });
     let service = service(&program.transport).with_sagas(sagas).worker(worker);
     let running = service.subscription(&program.bus, audit).start().await.unwrap();
     assert_eq!(eventually(|| completed.items(), |ids| !ids.is_empty()).await, ["job"]);

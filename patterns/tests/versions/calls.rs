@@ -7,7 +7,7 @@ use postrider_patterns::{
     saga::{Action, Execution, SagaFunction},
 };
 
-use super::{Cents, Euros, Money, Renamed, answer, store, strict};
+use super::{Cents, Euros, Money, Renamed, answer, store};
 use crate::support::{World, tests};
 
 tests! {
@@ -51,7 +51,7 @@ async fn each_way_to_call_sends_its_version(world: &World) {
 }
 
 async fn a_caller_learns_both_versions(world: &World) {
-    let transport = strict(&world.transport().await);
+    let transport = world.transport().await;
     let _server = RpcServer::new("shop").method(answer::<Euros>).start(&transport).await.unwrap();
     let client = RpcClient::new(&transport).await.unwrap();
     let error = client.call("shop", &Cents { amount: 5 }).await.unwrap_err();

@@ -10,7 +10,7 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use super::{Euros, Money, Price, answer, record, strict};
+use super::{Euros, Money, Price, answer, record};
 use crate::support::{Log, Patterns, SECOND, World, eventually, sorted, tests, wait_until};
 
 tests! {
@@ -67,7 +67,7 @@ impl Traffic {
     }
 
     async fn instance<T: Money>(&self, world: &World) -> [Running; 3] {
-        let transport = strict(&world.transport().await);
+        let transport = world.transport().await;
         let prices =
             Subscription::durable("shop", "prices").ordered_by_key(2).on(record::<T>(&self.events));
         [

@@ -9,7 +9,7 @@ use postrider_patterns::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Euros, answer, store, strict};
+use super::{Euros, answer, store};
 use crate::support::{
     Log, Patterns, World, eventually, in_time, tests, three_attempts, wait_for_dead_letters,
 };
@@ -86,8 +86,7 @@ impl Request for Secret {
 }
 
 async fn a_task_keeps_its_body_through_retries_and_a_redrive(world: &World) {
-    let (transport, store, log) =
-        (strict(&world.transport().await), store(world).await, Log::default());
+    let (transport, store, log) = (world.transport().await, store(world).await, Log::default());
     let worker = Worker::new("wrapped").store(&store).retry(three_attempts()).on_result(
         move |Wrapped(number), _| {
             log.push(number);

@@ -6,13 +6,14 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use super::{Cents, Euros, Price, Renamed, record, store, strict};
+use super::{Cents, Euros, Price, Renamed, lenient, record, store};
 use crate::support::{HOUR, Log, Patterns, SECOND, World, sorted, tests, wait_for_dead_letters};
 
 tests! {
     in_memory:
         exactly_one_version_handles_a_message,
-        a_lone_handler_gets_what_it_decodes_with_a_notice,
+        no_handler_takes_the_events_of_another,
+        a_lenient_handler_gets_what_it_decodes_with_a_notice,
         an_unknown_version_waits_and_its_dead_letter_names_both,
         a_set_that_reads_data_itself_cannot_bypass_versions,
         batches_convert_what_schedules_send_through_the_outbox,
@@ -22,7 +23,7 @@ tests! {
 }
 
 fn prices() -> Subscription {
-    Subscription::durable("shop", "prices")
+    Subscription::durable("shop", "prices").unordered()
 }
 
 async fn exactly_one_version_handles_a_message(world: &World) {
@@ -40,8 +41,17 @@ async fn exactly_one_version_handles_a_message(world: &World) {
     assert_eq!(sorted(log.items()), [2, 4, 100, 300]);
 }
 
-async fn a_lone_handler_gets_what_it_decodes_with_a_notice(world: &World) {
-    let (transport, log) = (world.transport().await, Log::default());
+async fn no_handler_takes_the_events_of_another(world: &World) {
+    let (bus, log) = (world.bus(&world.transport().await).await, Log::default());
+    let old = || prices().on(record::<Euros>(&log));
+    for both in [old().on(record::<Price>(&log)), old().on(record::<Renamed>(&log))] {
+        let error = bus.subscribe(both).await.unwrap_err();
+        assert!(error.message().contains("'price', but another would take them"), "{error}");
+    }
+}
+
+async fn a_lenient_handler_gets_what_it_decodes_with_a_notice(world: &World) {
+    let (transport, log) = (lenient(&world.transport().await), Log::default());
     let bus = world.bus(&transport).await;
     let service =
         Service::new("shop", &transport).subscription(&bus, prices().on(record::<Euros>(&log)));
@@ -57,7 +67,7 @@ async fn a_lone_handler_gets_what_it_decodes_with_a_notice(world: &World) {
 async fn an_unknown_version_waits_and_its_dead_letter_names_both(world: &World) {
     let (transport, log) = (world.transport().await, Log::default());
     let bus = world.bus(&transport).await;
-    let service = Service::new("shop", &strict(&transport))
+    let service = Service::new("shop", &transport)
         .worker(Worker::new("price").share_queue().on(record::<Euros>(&log)))
         .subscription(&bus, prices().ignore_unknown_events().on(record::<Euros>(&log)));
     let service = service.start().await.unwrap();
@@ -90,7 +100,7 @@ async fn a_set_that_reads_data_itself_cannot_bypass_versions(world: &World) {
             EventVariant::of(&self.0)
         }
     }
-    let bus = world.bus(&strict(&world.transport().await)).await;
+    let bus = world.bus(&world.transport().await).await;
     let running = bus.subscribe(prices().on_any(|_: Set, _| async { Ok(()) })).await.unwrap();
     for version in 1..=3 {
         bus.publish_named("price", version, None, &Price { cents: 1 }).await.unwrap();
@@ -101,7 +111,7 @@ async fn a_set_that_reads_data_itself_cannot_bypass_versions(world: &World) {
 }
 
 async fn batches_convert_what_schedules_send_through_the_outbox(world: &World) {
-    let (transport, log) = (strict(&world.transport().await), Log::default());
+    let (transport, log) = (world.transport().await, Log::default());
     let (limits, seen) = (BatchLimits::new(2, 10 * SECOND), log.clone());
     let handler = move |batch: Batch<Price>| {
         seen.push(sorted(batch.iter().map(|it| it.cents)));
@@ -154,7 +164,7 @@ async fn parked_tasks_of_all_versions_share_their_limit(world: &World) {
 }
 
 async fn waiting_and_delayed_messages_survive_a_rename(world: &World) {
-    let (transport, log) = (strict(&world.transport().await), Log::default());
+    let (transport, log) = (world.transport().await, Log::default());
     let (queue, bus) = (world.work_queue(&transport).await, world.bus(&transport).await);
     queue.submit(&Euros { amount: 1 }).await.unwrap();
     queue

@@ -79,8 +79,8 @@ money!(Cents.amount * 1, "price", [], 2);
 money!(Price.cents * 1, "price", [], 2, |old: Euros| Self { cents: old.amount * 100 });
 money!(Renamed.amount * 100, "cost", ["price"], 1);
 
-fn strict(transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
-    Defaults::of(transport).strict_versions(true).on(transport)
+fn lenient(transport: &Arc<dyn Transport>) -> Arc<dyn Transport> {
+    Defaults::of(transport).strict_versions(false).on(transport)
 }
 
 async fn store(world: &World) -> Arc<dyn Store> {

@@ -9,7 +9,7 @@ use postrider_patterns::{
 };
 use tokio::time::sleep;
 
-use super::{Cents, Euros, Money, Price, Renamed, record, store, strict};
+use super::{Cents, Euros, Money, Price, Renamed, record, store};
 use crate::support::{Job, Log, Paid, Patterns, SECOND, World, tests};
 
 tests! {
@@ -38,7 +38,7 @@ impl<T: Money> Aggregate for Sum<T> {
 }
 
 async fn append<T: Money>(store: &Arc<dyn Store>, event: T) {
-    let sums = Repository::<Sum<T>>::new(store);
+    let sums = Repository::<Sum<T>>::new(store).strict_versions(false);
     let mut sum = sums.load("1").await.unwrap();
     sum.record(event);
     sums.save(&mut sum).await.unwrap();
@@ -50,8 +50,8 @@ async fn entities_convert_earlier_events_and_refuse_later_ones(world: &World) {
     assert_eq!(Repository::<Sum<Price>>::new(&store).load("1").await.unwrap().0, 500);
     append(&store, Cents { amount: 1 }).await;
     let old = Repository::<Sum<Euros>>::new(&store);
-    assert_eq!(old.load("1").await.unwrap().0, 600);
-    let error = old.strict_versions(true).load("1").await.err().unwrap();
+    assert_eq!(old.clone().strict_versions(false).load("1").await.unwrap().0, 600);
+    let error = old.load("1").await.err().unwrap();
     assert!(format!("{:#}", anyhow::Error::from(error)).contains("only for version 1"));
 }
 
@@ -66,7 +66,7 @@ async fn a_strict_projection_reads_former_names_and_stops_at_a_later_version(wor
             let store = Arc::clone(&own);
             async move { Ok(store.commit(checkpoint).await?) }
         });
-    let service = Service::new("shop", &strict(&world.transport().await)).projection(projection);
+    let service = Service::new("shop", &world.transport().await).projection(projection);
     let service = service.start().await.unwrap();
     sleep(60 * SECOND).await;
     assert_eq!(log.items(), [500]);
@@ -132,7 +132,7 @@ async fn a_set_reads_the_former_names_that_it_does_not_list(world: &World) {
 }
 
 async fn a_release_names_the_stored_work_that_it_cannot_handle(world: &World) {
-    let (transport, store) = (strict(&world.transport().await), store(world).await);
+    let (transport, store) = (world.transport().await, store(world).await);
     let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
     let (schedules, day) = (Schedules::new(&store, Tenant::of(&transport)), 86_400 * SECOND);
     let daily = |name| Schedule::every(name, day);

@@ -78,7 +78,9 @@ impl Pattern {
             |server: RpcServer| server.method_named("invite", handler.clone()).start(&transport);
         let bus = EventBus::new(&transport).await.unwrap();
         let _running = (
-            bus.subscribe(Subscription::durable("mail", "all").on(handler.clone())).await.unwrap(),
+            bus.subscribe(Subscription::durable("mail", "all").unordered().on(handler.clone()))
+                .await
+                .unwrap(),
             Worker::new("invite").on(handler.clone()).start(&transport).await.unwrap(),
             serve(RpcServer::new("mail")).await.unwrap(),
             serve(RpcServer::queries("mail")).await.unwrap(),
@@ -238,7 +240,7 @@ async fn replies_are_read_like_requests() {
 async fn fields_of_an_event_have_defaults() {
     let transport = connect().await;
     let (sender, mut received) = mpsc::unbounded_channel();
-    let all = Subscription::durable("mail", "all").on_pattern("#", move |event, _| {
+    let all = Subscription::durable("mail", "all").unordered().on_pattern("#", move |event, _| {
         let metadata: Value = event.metadata().unwrap();
         let (id, aggregate) = (event.event_id(), event.aggregate_id());
         sender.send(json!([event.event_type(), id, aggregate, event.version(), metadata])).unwrap();

@@ -9,8 +9,8 @@ use tokio::{sync::OnceCell, task::unconstrained};
 #[cfg(feature = "sealed")]
 use crate::sealed::{Keyring, Keys};
 use crate::{
-    CommandBus, Context, Defaults, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store,
-    Tasks, Transport, WorkQueue,
+    CommandBus, Context, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store, Tasks,
+    Transport, WorkQueue,
     connect::Options,
     saga::{RunningSagas, SagaClient, SagaId, SagaInput, SagaRef, SagasHandle, StepCommit},
     service::connect_until_signal,
@@ -20,7 +20,7 @@ use crate::{
 /// The client of a program: it sends all kinds of messages, and builds its [service](Self::service).
 ///
 /// Clones are cheap, and share their connection. The client of each pattern is created by its first use, which needs the
-/// broker. Handlers have [strict versions](Defaults::strict_versions), unless the transport states otherwise.
+/// broker.
 ///
 /// # Example
 ///
@@ -134,12 +134,10 @@ impl Postrider {
         connect_until_signal(Box::pin(connecting)).await
     }
 
-    /// Creates a client on a connection, with its [`Defaults`].
+    /// Creates a client on a connection, with its [`Defaults`](crate::Defaults).
     #[must_use]
     pub fn new(transport: &Arc<dyn Transport>) -> Self {
-        let defaults = Defaults::of(transport);
-        let is_strict = defaults.has_strict_versions().unwrap_or(true);
-        let transport = defaults.strict_versions(is_strict).on(transport);
+        let transport = Arc::clone(transport);
         let (store, work_queue, event_bus, rpc_client, command_bus, query_bus, tasks, sagas) =
             Default::default();
         let clients = Clients {

@@ -24,15 +24,14 @@ impl Postrider {
 
     /// Returns the repository of an entity type, to load, update or erase entities, and to read their history.
     ///
-    /// It has [strict versions](Repository::strict_versions) and the options of [`Aggregate::configure_repository`]. It stores the
+    /// It has the options of [`Aggregate::configure_repository`]. It stores the
     /// [origin](crate::event_sourcing::Origin) of each event: the metadata of this client, and the message of its handler.
     ///
     /// # Errors
     ///
     /// As [`store`](Self::store).
     pub fn entities<A: Aggregate>(&self) -> Result<Repository<A>> {
-        let repository = Repository::new(self.store()?).strict_versions(true);
-        Ok(A::configure_repository(repository, self.outbox_bus())
+        Ok(Repository::with_bus(self.store()?, self.outbox_bus())
             .with_origin(self.cause.clone(), self.metadata.clone()))
     }
 

@@ -188,28 +188,53 @@ async fn a_client_is_created_by_its_first_use() -> Handled {
     Ok(())
 }
 
-#[tokio::test]
-async fn versions_are_strict_unless_the_transport_states_otherwise() {
-    let post = connect().await;
-    let lenient = Postrider::new(&Defaults::new().strict_versions(false).on(post.transport()));
-    assert_eq!(
-        [post, lenient].map(|it| Defaults::of(it.transport()).has_strict_versions()),
-        [Some(true), Some(false)]
-    );
-}
-
 #[tokio::test(start_paused = true)]
-async fn a_backlog_reaches_both_services_if_only_the_last_relays_it() -> Handled {
+async fn a_backlog_reaches_services_that_start_one_after_the_other() -> Handled {
     let (post, (log, seen)) = (connect().await, unbounded_channel::<String>());
     post.commit(post.publish_on_commit(&Square(2)).await?).await?;
     let note = async |log: State<Log>, it: Square| log.send(it.0.to_string());
     let service = |name| post.service(name).state(log.clone()).event(note);
-    let _first = service("first").without_outbox().start().await?;
-    sleep(Duration::from_secs(5)).await;
+    let _first = service("first").start().await?;
+    sleep(Duration::from_millis(100)).await;
     let _second = service("second").start().await?;
-    sleep(Duration::from_secs(5)).await;
+    sleep(Duration::from_secs(1)).await;
     assert_eq!(seen.len(), 2);
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_waits_ten_seconds_for_its_first_subscriber() -> Handled {
+    for (delay, events) in [(9, 1), (11, 0)] {
+        let (post, (log, seen)) = (connect().await, unbounded_channel::<String>());
+        post.commit(post.publish_on_commit(&Square(2)).await?).await?;
+        let _first = post.service("first").start().await?;
+        sleep(Duration::from_secs(delay)).await;
+        let note = async |log: State<Log>, it: Square| log.send(it.0.to_string());
+        let _second = post.service("second").state(log).event(note).start().await?;
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!((seen.len(), post.store()?.messages(0, 1).await?.len()), (events, 0));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_declared_key_demands_an_order() {
+    #[derive(Serialize, Deserialize, Event)]
+    #[event("booked", key)]
+    struct Booked;
+
+    #[derive(EventSet)]
+    enum Any {
+        Square(Square),
+        Booked(Booked),
+    }
+
+    let post = connect().await;
+    let service = || post.service("audit").event_in("all", async |_: Any| anyhow::Ok(()));
+    let error = service().start().await.unwrap_err().to_string();
+    let line = r#".subscription("all", |it| it.ordered_by_key(8))"#;
+    assert!(error.contains("'booked' have a key") && error.contains(line), "{error}");
+    service().subscription("all", |it| it.ordered_by_key(8)).start().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -88,7 +88,7 @@ struct Log<A: Aggregate> {
 
 impl<A: Aggregate> Log<A> {
     async fn read(store: &Arc<dyn Store>) -> Result<Self> {
-        let entities = Repository::<A>::new(store).strict_versions(true);
+        let entities = Repository::<A>::new(store);
         let prefix = A::stream("");
         let mut log = Self { events: Vec::new(), has_erasure: false };
         let mut position = 0;

@@ -209,7 +209,8 @@ async fn leave_traces(post: &Postrider) {
         .unwrap()
         .stop(TIMEOUT)
         .await;
-    let accounts = Subscription::durable("ledger", "accounts").on_pattern("account.#", accept);
+    let accounts =
+        Subscription::durable("ledger", "accounts").unordered().on_pattern("account.#", accept);
     post.event_bus().await.unwrap().subscribe(accounts).await.unwrap().stop(TIMEOUT).await;
 }
 
@@ -233,7 +234,7 @@ async fn start_service(post: &Postrider) -> RunningService {
         .worker(Worker::new("send_email").on(accept::<Email>))
         .subscription(
             post.event_bus().await.unwrap(),
-            Subscription::durable("billing", "orders").on(accept::<Created>),
+            Subscription::durable("billing", "orders").unordered().on(accept::<Created>),
         )
         .rpc(
             RpcServer::new("inventory")

@@ -141,6 +141,7 @@ pub(super) async fn start(post: &Postrider, stuck: &Stuck) -> RunningService {
             Ok::<_, HandlerError>(())
         })
         .event(async |post: Postrider, it: Changed| read(post, it.to).await.map(drop))
+        .subscription("events", |it| it.unordered())
         .event(async |State(stuck): State<Stuck>, it: SagaStuck| {
             stuck.0.lock().unwrap().push(it.problem);
             Ok::<_, HandlerError>(())

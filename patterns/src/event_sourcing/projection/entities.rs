@@ -111,7 +111,7 @@ impl Projection {
         let mut projection = Self::new(name, store);
         projection.instance.types = all_types::<A::Event>();
         projection.instance.definition = Some(Arc::clone(&definition));
-        let strict = Arc::new(Tolerance::of_entities(true));
+        let strict = Arc::new(Tolerance::default());
         let shared = Arc::new((name.to_owned(), definition, Arc::clone(store), strict, handler));
         projection.handler = Some(Arc::new(move |call, _tolerance| {
             let Call { events, changes, is_first } = call;

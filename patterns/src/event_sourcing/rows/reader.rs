@@ -141,7 +141,7 @@ impl<R: ViewRow> Rows<R> {
         }
         let mut has_ignored = false;
         let mut first_applied = None;
-        let strict = Arc::new(Tolerance::of_entities(true));
+        let strict = Arc::new(Tolerance::default());
         loop {
             let last = page.get(PAGE - 1).map(|event| event.version);
             for event in page.into_iter().skip(known) {

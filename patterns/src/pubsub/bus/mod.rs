@@ -6,7 +6,8 @@ use std::{borrow::Cow, sync::Arc};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{
-    Address, Envelope, Exchange, Message, Publisher, PublisherOptions, Result, Topology, Transport,
+    Address, Envelope, Error, ErrorKind, Exchange, Message, Publisher, PublisherOptions, Result,
+    Topology, Transport,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -31,7 +32,8 @@ use crate::{
 /// Prefer the client `Postrider`. Its method `event_bus` returns this type, for example to publish many events at once.
 #[derive(Debug, Clone)]
 pub struct EventBus {
-    inner: Arc<Inner>,
+    /// `None` only in [`ABSENT`](Self::ABSENT).
+    inner: Option<Arc<Inner>>,
 }
 
 #[derive(Debug)]
@@ -63,6 +65,15 @@ pub(crate) struct Identity<'a> {
 }
 
 impl EventBus {
+    /// Stands in for the bus of a repository that has none, so that it cannot save an event without publishing it.
+    pub(crate) const ABSENT: Self = Self { inner: None };
+
+    fn inner(&self) -> Result<&Arc<Inner>> {
+        let why = "`configure_repository` publishes the events of this entity, but `Repository::new` has no event bus; use \
+                   `Postrider::entities` or `Repository::with_bus`";
+        self.inner.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, "save", why))
+    }
+
     /// Creates an event bus with default options. Cancellation safe.
     ///
     /// # Errors
@@ -153,7 +164,7 @@ impl EventBus {
     /// [`PublishError::Codec`] if the event cannot be encoded or is too large, and [`PublishError::Transport`] if the broker
     /// would refuse it.
     pub fn outbox<E: Event>(&self, event: &E) -> Result<Changes, PublishError> {
-        self.inner.outbox(event, None)
+        self.inner()?.outbox(event, None)
     }
 
     /// As [`outbox`](Self::outbox), for the consequence of a message: see [`publish_from`](Self::publish_from).
@@ -168,20 +179,16 @@ impl EventBus {
         context: &Context,
         event: &E,
     ) -> Result<Changes, PublishError> {
-        self.inner.outbox(event, Some(context))
+        self.inner()?.outbox(event, Some(context))
     }
 
     /// Returns changes that publish a message on the transport of this bus.
     pub(crate) fn to_outbox(&self, key: &str, mut envelope: Envelope) -> Result<Changes> {
-        self.inner.mark_undeclared(&mut envelope);
-        self.inner.sent.add_envelope(RouteKind::Event, &envelope);
-        to_outbox(
-            &*self.inner.transport,
-            self.inner.transport.env(),
-            &self.inner.tenant,
-            key,
-            envelope,
-        )
+        let inner = self.inner()?;
+        Need::EVENTS.check(&*inner.transport)?;
+        inner.mark_undeclared(&mut envelope);
+        inner.sent.add_envelope(RouteKind::Event, &envelope);
+        to_outbox(&*inner.transport, inner.transport.env(), &inner.tenant, key, envelope)
     }
 
     /// Encodes an event that has an ID already.
@@ -191,19 +198,20 @@ impl EventBus {
         identity: Identity<'_>,
         cause: Option<&Context>,
     ) -> Result<Envelope, PublishError> {
-        let (_id, mut envelope) = event.envelope(&self.inner, identity, cause)?;
+        let (_id, mut envelope) = event.envelope(self.inner()?, identity, cause)?;
         telemetry::write_current(&mut envelope.message);
         Ok(envelope)
     }
 
     /// Returns the name of the topic exchange of event stores.
-    pub(crate) fn event_store_exchange(&self) -> String {
-        self.inner.naming.event_store_exchange()
+    pub(crate) fn event_store_exchange(&self) -> Result<String> {
+        Ok(self.inner()?.naming.event_store_exchange())
     }
 
     pub(crate) async fn declare_event_store(&self) -> Result<()> {
-        let topology = Topology::new().exchange(Exchange::topic(self.event_store_exchange()));
-        declare(&*self.inner.transport, &self.inner.naming, &topology).await.map(drop)
+        let Inner { transport, naming, .. } = &**self.inner()?;
+        let topology = Topology::new().exchange(Exchange::topic(naming.event_store_exchange()));
+        declare(&**transport, naming, &topology).await.map(drop)
     }
 
     /// As [`publish`](Self::publish), but takes the type of the event at run time. `version` and `aggregate_id` are
@@ -221,9 +229,9 @@ impl EventBus {
         aggregate_id: Option<&str>,
         data: &T,
     ) -> Result<MessageId, PublishError> {
-        let identity = Identity { aggregate_id, ..self.inner.new_identity() };
+        let identity = Identity { aggregate_id, ..self.inner()?.new_identity() };
         let kind = (event_type.to_owned().into(), version);
-        let (id, envelope) = self.inner.named_envelope(kind, data, identity, None)?;
+        let (id, envelope) = self.inner()?.named_envelope(kind, data, identity, None)?;
         self.send(event_type, envelope).await.map(|()| id)
     }
 
@@ -232,13 +240,13 @@ impl EventBus {
         event: EventVariant<'_>,
         cause: Option<&Context>,
     ) -> Result<MessageId, PublishError> {
-        let identity = self.inner.new_identity();
-        let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        let identity = self.inner()?.new_identity();
+        let (id, envelope) = event.envelope(self.inner()?, identity, cause)?;
         self.send(event.event_type(), envelope).await.map(|()| id)
     }
 
     async fn send(&self, event_type: &str, envelope: Envelope) -> Result<(), PublishError> {
-        let Inner { watch, publisher, .. } = &*self.inner;
+        let Inner { watch, publisher, .. } = &**self.inner()?;
         let published = match watch.check() {
             Ok(()) => publisher.publish(envelope).await.inspect_err(|error| watch.report(error)),
             held => held,
@@ -258,16 +266,16 @@ impl EventBus {
         &self,
         events: impl IntoIterator<Item = &'a E, IntoIter: Send>,
     ) -> Result<Vec<MessageId>, PublishError> {
-        let mut ids = Vec::new();
+        let (inner, mut ids) = (self.inner()?, Vec::new());
         let envelopes = events.into_iter().map(|event| {
-            let (id, envelope) = self.inner.envelope(event, self.inner.new_identity(), None)?;
-            self.inner.watch.check()?;
+            let (id, envelope) = inner.envelope(event, inner.new_identity(), None)?;
+            inner.watch.check()?;
             ids.push(id);
             Ok(envelope)
         });
-        let published = self.inner.publisher.publish_each::<PublishError>(envelopes).await;
+        let published = inner.publisher.publish_each::<PublishError>(envelopes).await;
         if let Err(PublishError::Transport(error)) = &published {
-            self.inner.watch.report(error);
+            inner.watch.report(error);
         }
         published.map(|()| ids)
     }
@@ -298,6 +306,7 @@ impl Inner {
         Identity { id, time, aggregate_id }: Identity<'_>,
         cause: Option<&Context>,
     ) -> Result<(MessageId, Envelope), PublishError> {
+        Need::EVENTS.check(&*self.transport)?;
         let id = MessageId::from(id);
         let mut message = Message::new("")
             .with_message_id(id.as_str().to_owned())
@@ -398,13 +407,12 @@ impl EventBusBuilder {
     ///
     /// Errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
-        Need::bindings("an event bus").warn(&*self.transport);
         let naming = Defaults::of(&self.transport).naming;
         let topology = Topology::new().exchange(Exchange::topic(naming.event_exchange()));
         declare(&*self.transport, &naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         let bus = self.build(Some(publisher));
-        bus.inner.watch.remember().await;
+        bus.inner()?.watch.remember().await;
         Ok(bus)
     }
 
@@ -426,7 +434,7 @@ impl EventBusBuilder {
         let check = move |verdict| checker.check_verdict(verdict);
         let publisher = InstrumentedPublisher::new(publisher, &*self.transport, check);
         EventBus {
-            inner: Arc::new(Inner {
+            inner: Some(Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
                 sent: SentRoutes::of(&self.transport),
                 watch,
@@ -440,7 +448,7 @@ impl EventBusBuilder {
                 source: self.source,
                 cloud_events: self.cloud_events,
                 is_declared,
-            }),
+            })),
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     background::spawn_boxed,
     consumer::{
         ConsumedQueue, ConsumerPlan, Counters, DeadLetterWriter, HandlerRunner, RetryMode, Runner,
-        Running,
+        Running, Turns,
     },
     dead_letters::{DeadLetters, drain_request},
     error::PublishError,
@@ -20,7 +20,6 @@ use crate::{
     pubsub::{
         Subscription,
         gap::{self, GapHandler},
-        handler::warn_of_unused_conversions,
         ordering::{BlockedKeys, Order, PartitionSource, run_in_order},
         partitions,
         subscriber::Subscriber,
@@ -31,7 +30,7 @@ use crate::{
 
 impl EventBus {
     pub(crate) fn plan(&self, subscription: &Subscription) -> Result<ConsumerPlan> {
-        topology::plan(subscription, &self.inner.transport)
+        topology::plan(subscription, &self.inner()?.transport)
     }
 
     /// Declares the queues of a subscription if it is durable, so that it receives events before it starts.
@@ -39,11 +38,13 @@ impl EventBus {
         &self,
         subscription: &Subscription,
     ) -> impl Future<Output = Result<()>> + use<> {
-        let (inner, queues) = (Arc::clone(&self.inner), self.inner.queues(subscription));
-        let migration =
-            queues.as_ref().ok().and_then(|(it, _)| topology::migration(subscription, &it.queue));
+        let prepared = self.inner().and_then(|inner| {
+            let (queues, topology) = inner.queues(subscription)?;
+            let migration = topology::migration(subscription, &queues.queue);
+            Ok((Arc::clone(inner), queues, topology, migration))
+        });
         async move {
-            let (queues, topology) = queues?;
+            let (inner, queues, topology, migration) = prepared?;
             let Some(migration) = migration else { return Ok(()) };
             queues.check_earlier(&*inner.transport, &inner.naming, migration).await?;
             declare_quietly(&*inner.transport, &inner.naming, &topology).await
@@ -70,7 +71,7 @@ impl EventBus {
         subscription: &str,
         key: &str,
     ) -> Result<(), PublishError> {
-        let exchange = self.inner.naming.durable_subscription_queue(service, subscription);
+        let exchange = self.inner()?.naming.durable_subscription_queue(service, subscription);
         // Events of plain AMQP clients have no slot and are in the first partition, so that partition gets a
         // request, too.
         let without_slot = drain_request(key);
@@ -78,7 +79,7 @@ impl EventBus {
         with_slot.headers.set(headers::KEY_SLOT, partitions::slot(key));
         for request in [with_slot, without_slot] {
             let request = Envelope::new(Address::exchange(exchange.clone(), ""), request);
-            self.inner.plain_publisher.publish(request).await?;
+            self.inner()?.plain_publisher.publish(request).await?;
         }
         Ok(())
     }
@@ -92,7 +93,8 @@ impl EventBus {
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] for a subscription without handlers, an event type with wildcards, a middleware
-    ///   that was added twice but [must not be](crate::Middleware::resource_id), or options out of range.
+    ///   that was added twice but [must not be](crate::Middleware::resource_id), or options out of range. Also if it must
+    ///   [choose an order](Subscription::unordered), or if one handler converts the events of another.
     /// - [`ErrorKind::Unsupported`] if the broker does not support the retry policy.
     /// - [`ErrorKind::Mismatch`] if the subscription exists with another ordering, and needs a [`Migration`](crate::pubsub::Migration),
     ///   or if its existing queue or exchange cannot be adopted.
@@ -103,7 +105,7 @@ impl EventBus {
     /// [`ErrorKind::Unsupported`]: postrider_core::ErrorKind::Unsupported
     /// [`ErrorKind::Mismatch`]: postrider_core::ErrorKind::Mismatch
     pub async fn subscribe(&self, subscription: Subscription) -> Result<Running> {
-        self.inner.subscribe(subscription).await
+        self.inner()?.subscribe(subscription).await
     }
 }
 
@@ -155,12 +157,13 @@ impl Inner {
                 PartitionSource::open(&self.transport, partitions.queues(), &mut settings);
             ordered = Some((opening.await?, losses, partitions));
         }
-        warn_of_unused_conversions(&subscription.handlers, &queue);
+        let lacks_order = subscription.lacks_order();
         subscription.start_batches(settings);
         let counters = Arc::new(Counters::on(&*self.transport, &queue));
         let limits = self.limits;
         let process = Subscriber {
             handlers: subscription.handlers,
+            lacks_order,
             ignores_unknown: subscription.ignores_unknown
                 || (declared.broadcasts(&self.exchange) && !subscription.shares_queue),
             decoding: subscription.decoding.clone(),
@@ -186,9 +189,13 @@ impl Inner {
             dead_letters.stop_watching();
         }
         let mut runner = Runner::new(process, dead_letters, settings);
+        let (decoding, batches) = (subscription.decoding, subscription.batching.early_flush());
+        let key = Box::new(move |envelope: &_| partitions::key_of(envelope, &decoding, limits));
         let Some(((source, consumer), losses, partitions)) = ordered else {
             if !is_ephemeral {
                 runner.set_aside_unhandled(&self.naming, &queue, delivery_limit);
+            } else if !subscription.is_unordered {
+                runner.turns = Some(Turns::new(key, batches));
             }
             return runner.start(&self.transport, &queue).await;
         };
@@ -205,11 +212,10 @@ impl Inner {
                 BlockedKeys::new(dead_letters, writer, obstacles, key_failure, delivery_limit);
             (queue.clone(), Arc::new(blocked_keys))
         };
-        let decoding = subscription.decoding;
         let order = Order {
             source,
-            batches: subscription.batching.early_flush(),
-            key: Box::new(move |envelope| partitions::key_of(envelope, &decoding, limits)),
+            batches,
+            key,
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };
         let memberships = runner.join(&self.transport, &queue).await;

@@ -9,7 +9,7 @@ use futures_util::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
-use postrider_core::{Consumer, Delivery, Envelope, Error, Escaped, TransportEvent};
+use postrider_core::{Consumer, Delivery, Error, Escaped, TransportEvent};
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
@@ -25,16 +25,14 @@ use super::{
 use crate::{
     background::boxed,
     consumer::{
-        Count, EarlyFlush, EarlyFlushGuard, Outcome, QUIET_TIME, Runner, Running, Scope, Scopes,
-        State,
+        Count, EarlyFlush, EarlyFlushGuard, KeyFunction, Outcome, QUIET_TIME, Runner, Running,
+        Scope, Scopes, State,
     },
     dead_letters::is_drain_request,
 };
 
 /// Longer than it takes to offer the partitions to all other instances.
 const OFFER_INTERVAL: Duration = Duration::from_secs(20);
-
-type KeyFunction = Box<dyn Fn(&Arc<Envelope>) -> Option<Arc<str>> + Send>;
 
 pub(crate) struct Order {
     pub(crate) source: PartitionSource,

@@ -437,7 +437,7 @@ impl RpcServer {
         match self.bus {
             Some(_) => {
                 Need::BUS_HANDLER.check(&**transport)?;
-                Need::bindings("a command or query handler").warn(&**transport);
+                Need::bindings("a command or query handler").check(&**transport)?;
             }
             None => Need::RPC_SERVER.check(&**transport)?,
         }

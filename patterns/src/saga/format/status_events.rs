@@ -62,6 +62,7 @@ macro_rules! keyed_by_saga {
     ($event:ty, $name:literal) => {
         impl Event for $event {
             const TYPE: &'static str = $name;
+            const DECLARES_KEY: Option<bool> = Some(true);
 
             fn aggregate_id(&self) -> Option<Cow<'_, str>> {
                 Some(Cow::Borrowed(&self.saga_id))

@@ -68,6 +68,8 @@ pub(super) struct Options {
     pub(super) retention: Duration,
     pub(super) hold_time: Duration,
     pub(super) publishes_events: bool,
+    /// Whether the program has asked for those events.
+    requires_events: bool,
     pub(super) accepts_requests: bool,
 }
 
@@ -94,6 +96,7 @@ impl Sagas {
                 retention: Duration::from_secs(30 * 24 * 60 * 60),
                 hold_time: Duration::ZERO,
                 publishes_events: true,
+                requires_events: false,
                 accepts_requests: false,
             },
         }
@@ -196,9 +199,10 @@ impl Sagas {
 
     /// Sets whether the events [`SagaStarted`](crate::saga::SagaStarted), [`SagaCompleted`](crate::saga::SagaCompleted),
     /// [`SagaCompensated`](crate::saga::SagaCompensated) and [`SagaStuck`](crate::saga::SagaStuck) are published. Default: true.
-    /// On a plain broker without bindings, they never are.
+    /// On a plain broker without trusted bindings, the default is false, and true fails the start.
     pub const fn publish_events(mut self, publish: bool) -> Self {
         self.options.publishes_events = publish;
+        self.options.requires_events = publish;
         self
     }
 
@@ -291,6 +295,9 @@ impl Sagas {
         let Self { transport, store, functions, mut options, .. } = self;
         if options.accepts_requests {
             Need::SAGA_REQUESTS.check(&*transport)?;
+        }
+        if options.requires_events {
+            Need::SAGA_EVENTS.check(&*transport)?;
         }
         let channels = Channels::open(&transport).await?;
         let accepts_requests = options.accepts_requests;

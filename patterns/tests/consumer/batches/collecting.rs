@@ -109,7 +109,8 @@ async fn two_calls_overlap_and_the_next_batch_grows_meanwhile(world: &World) {
 
 async fn subscriptions_receive_batches(world: &World) {
     let bus = world.bus(&world.transport().await).await;
-    for subscription in [Subscription::durable("stock", "orders"), Subscription::ephemeral("view")]
+    for subscription in
+        [Subscription::durable("stock", "orders").unordered(), Subscription::ephemeral("view")]
     {
         let calls = Log::default();
         let log = calls.clone();

@@ -20,6 +20,7 @@ tests! {
 async fn routing_key_stays_the_event_type_after_retries_and_a_redrive(world: &World) {
     let transport = world.transport().await;
     let subscription = Subscription::durable("billing", "orders")
+        .unordered()
         .ignore_unknown_events()
         .retry(three_attempts())
         .on(async |_: Created, _| Err(HandlerError::transient("busy")));

@@ -185,6 +185,7 @@ impl Observer {
 
 fn subscription(observer: &Arc<Observer>) -> Subscription {
     Subscription::durable("billing", "orders")
+        .unordered()
         .retry(three_attempts())
         .with(Arc::clone(observer))
         .on_pattern("#", async |_, _| Ok(()))

@@ -225,7 +225,7 @@ async fn several_handlers_of_an_event_cannot_commit_its_key(world: &World) {
             }
         }
     };
-    let subscription = Subscription::durable("service", "twice").with(deduplicate);
+    let subscription = Subscription::durable("service", "twice").unordered().with(deduplicate);
     let running = bus.subscribe(subscription.on(handler()).on(handler())).await.unwrap();
     bus.publish(&Counted {}).await.unwrap();
     eventually(|| running.stats().acked, |acked| *acked == 1).await;

@@ -88,7 +88,7 @@ async fn middleware_wraps_that_of_each_part(world: &World) {
     handled_by(1).await;
 
     let bus = world.bus(&transport).await;
-    let subscription = Subscription::durable("billing", "orders").with(recorder("own"));
+    let subscription = Subscription::durable("billing", "orders").unordered().with(recorder("own"));
     let subscription = subscription.on(|_: Paid, _| async { Ok(()) });
     let _subscription = bus.subscribe(subscription).await.unwrap();
     bus.publish(&Paid { order: 1 }).await.unwrap();

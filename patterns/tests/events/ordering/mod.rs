@@ -102,7 +102,7 @@ where
     F: Fn(Booked, Context) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
 {
-    let subscription = Subscription::durable("ledger", "accounts").on(handler);
+    let subscription = Subscription::durable("ledger", "accounts").unordered().on(handler);
     subscription.ordered_by_key(PARTITIONS).concurrency(8).retry(four_attempts())
 }
 

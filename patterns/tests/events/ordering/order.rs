@@ -85,7 +85,9 @@ async fn rejects_invalid_or_changed_partitions(world: &World) {
     stop(running).await;
 
     let unordered = || {
-        Subscription::durable("ledger", "others").on_pattern("account.#", |_, _| async { Ok(()) })
+        Subscription::durable("ledger", "others")
+            .unordered()
+            .on_pattern("account.#", |_, _| async { Ok(()) })
     };
     let running = bus.subscribe(unordered()).await.unwrap();
     let ordered = bus.subscribe(unordered().ordered_by_key(PARTITIONS)).await;

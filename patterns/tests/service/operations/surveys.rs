@@ -307,7 +307,9 @@ async fn recovers_from_deleted_queues(world: &World) {
 async fn maps_senders_to_handlers(world: &World) {
     let (transport, _mail) = (world.transport().await, start(world).await);
     let bus = world.bus(&transport).await;
-    let all = Subscription::durable("audit", "all").on_pattern("order.*", |_, _| async { Ok(()) });
+    let all = Subscription::durable("audit", "all")
+        .unordered()
+        .on_pattern("order.*", |_, _| async { Ok(()) });
     let _audit = Service::new("audit", &transport).subscription(&bus, all).start().await.unwrap();
     let transport = world.transport().await;
     let _shop = Service::new("shop", &transport).start().await.unwrap();

@@ -75,7 +75,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         self.worker(<Item<H, P>>::QUEUE, |worker| BatchOutput::add(worker, limits, handler))
     }
 
-    /// Adds the handler of an event, to the [subscription](Self::subscription) `events`.
+    /// Adds the handler of an event, to the [subscription](Self::subscription) `events`. If the event has a key, that must
+    /// be [`ordered_by_key`](crate::Subscription::ordered_by_key) or [`unordered`](crate::Subscription::unordered).
     pub fn event<H, P: 'static>(self, handler: H) -> Self
     where
         H: Handler<P, Future: Send>,

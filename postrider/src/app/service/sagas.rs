@@ -95,8 +95,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
 
     /// Starts a saga for each event of this type. The event is its input, and the key of the event is its ID.
     ///
-    /// The events pass through the [subscription](Self::subscription) `saga_starts`. A repeat does nothing. An event without a
-    /// key becomes a dead letter, and so does an event if its key is the ID of a saga with another input.
+    /// The events pass through the unordered [subscription](Self::subscription) `saga_starts`. A repeat does nothing. An event
+    /// without a key becomes a dead letter, and so does an event if its key is the ID of a saga with another input.
     pub fn start_saga_on<E: Event + SagaInput>(self) -> Self {
         self.start_saga_with(|event: &E| {
             let why = || format!("'{}' has no key for the ID of its saga; add `key = field` to its `#[event(…)]`", E::TYPE);
@@ -125,5 +125,6 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
                 Ok::<_, HandlerError>(())
             }
         })
+        .subscription(STARTING, Subscription::unordered)
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize, Deserialize, Event)]
-#[event("account.booked")]
+#[event("account.booked", key)]
 struct Booked(i64);
 
 #[derive(Default)]

@@ -7,6 +7,7 @@ fn main() {
     postrider::Earlier::task(|_: Clean| Count); //~ needs a higher version
     drop(saga().receive::<Cart>()); //~ does not declare this signal
     service().decide(|_: &mut postrider::Entity<User>, _: &Pay| ok(())); //~ is not the `TYPE`
+    let _: fn(postrider::Repository<User>, &_) -> _ = |users, bus| users.publish_to(bus); //~ add `key`
 }
 
 #[derive(Serialize, Deserialize, Command, Event)]

@@ -139,10 +139,8 @@ async fn other_patterns_name_what_they_need() {
     let router = Router::filter("inbox", Condition::Always, Route::queue("out"));
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
     let bus = EventBus::new(transport).await.unwrap();
-    let subscription = || Subscription::durable("mail", "jobs").on(handle);
-    assert_refused(bus.subscribe(subscription()).await, "subscription needs bindings");
-    // Without delayed retries, it only warns.
-    bus.subscribe(subscription().retry(RetryPolicy::never())).await.unwrap().stop(TIMEOUT).await;
+    let subscription = Subscription::durable("mail", "jobs").retry(RetryPolicy::never()).on(handle);
+    assert_refused(bus.subscribe(subscription).await, "subscription needs bindings");
     assert_refused(router.start(transport).await, "routing needs bindings");
     assert_refused(server.start(transport).await, "RPC server");
     assert_refused(RpcClient::new(transport).await, "RPC client");

@@ -162,7 +162,7 @@ async fn failed_start(url: &str) -> String {
     let bus = EventBus::new(&transport).await.unwrap();
     let service = (0..8).fold(Service::new("archive", &transport), |service, number| {
         let subscription = Subscription::durable("archive", format!("reports-{number}"));
-        service.subscription(&bus, subscription.on(handle))
+        service.subscription(&bus, subscription.unordered().on(handle))
     });
     service.start().await.map(drop).unwrap_err().to_string()
 }

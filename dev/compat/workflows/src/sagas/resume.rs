@@ -23,6 +23,7 @@ pub(crate) async fn resume(post: &Postrider) {
         anyhow::Ok(())
     };
     let shop = service(post, &log).task(print).event(announced);
+    let shop = shop.subscription("events", |it| it.unordered());
     assert_eq!(shop.saga_functions().unwrap().verify().await.unwrap(), []);
     let running = shop.start().await.unwrap();
 

@@ -46,9 +46,8 @@ impl Channels {
         Defaults::of(transport).codec(Codec::Json).on(transport)
     }
 
-    /// Where calls work, events are also published if their bindings cannot be checked. That only causes a warning.
     pub(in crate::saga::worker) fn check_events(transport: &dyn Transport) -> Result<()> {
-        Need::SAGA_CALLS.check(transport).or_else(|_| Need::SAGA_EVENTS.check(transport))
+        Need::SAGA_EVENTS.check(transport)
     }
 
     pub(super) fn client(&self) -> Result<&RpcClient> {
