@@ -1,6 +1,10 @@
 //! The loop of attempts. It carries out each [`Action`], until the delivery can be settled.
 
-use std::{mem, sync::{Arc, OnceLock}, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use postrider_core::{DeliveryInfo, Envelope, Escaped, HeaderValue};
 use tokio::{
@@ -142,12 +146,12 @@ impl<'a> Attempts<'a> {
                     was_unhandled: self.carried.unhandled_since.is_some(),
                     direct_arrival: self.carried.direct_arrival,
                     last_wait: &last_wait,
-progress: OnceLock::new(),
-slot: self.slot,
-};
-let disposition = runner.process.process(&received).await;
-progress = received.progress.into_inner();
-disposition
+                    progress: OnceLock::new(),
+                    slot: self.slot,
+                };
+                let disposition = runner.process.process(&received).await;
+                progress = received.progress.into_inner();
+                disposition
             };
             if let Some(progress) = progress {
                 self.keep(progress);

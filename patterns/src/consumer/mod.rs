@@ -108,6 +108,7 @@ mod sends;
 mod settings;
 mod state;
 mod store_wait;
+mod turns;
 mod unhandled;
 mod vanished;
 
@@ -144,6 +145,7 @@ pub(crate) use self::{
     sends::Outgoing,
     settings::{ConsumerPlan, Settings},
     store_wait::StoreWait,
+    turns::{KeyFunction, Turns},
 };
 pub use self::{
     batch::{Batch, BatchLimits, Outcomes},

@@ -197,8 +197,13 @@ impl TaskProcessor {
         let claim = match self.recorder_of(message, name)? {
             Some(recorder) => {
                 let wait = self.middleware.store_wait();
-                let beginning =
-recorder.begin(message, info, (codec, submitted, first_name, reach.get()), received, wait);
+                let beginning = recorder.begin(
+                    message,
+                    info,
+                    (codec, submitted, first_name, reach.get()),
+                    received,
+                    wait,
+                );
                 // Boxed, because this future is part of that of each delivery.
                 match Box::pin(beginning).await {
                     Begun::Run(run) => listeners.stored = Some(run),
@@ -265,7 +270,9 @@ recorder.begin(message, info, (codec, submitted, first_name, reach.get()), recei
     /// Also returns the first name that the type of the task has had.
     fn handler(&self, task: Labelled<'_>) -> Result<(&str, &Handler, &HandlerReach), Disposition> {
         match self.handlers.select(task, &self.counters.tolerance) {
-            Ok(Some((accepts, registered))) => Ok((accepts.first_name(), &registered.handler, &accepts.reach)),
+            Ok(Some((accepts, registered))) => {
+                Ok((accepts.first_name(), &registered.handler, &accepts.reach))
+            }
             Ok(None) => Err(unknown_type(task.name, "")),
             Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }

@@ -34,7 +34,8 @@ use crate::{
 /// Prefer the client `Postrider`. Its method `event_bus` returns this type.
 #[derive(Debug, Clone)]
 pub struct EventBus {
-    inner: Arc<Inner>,
+    /// `None` only in [`ABSENT`](Self::ABSENT).
+    inner: Option<Arc<Inner>>,
 }
 
 #[derive(Debug)]
@@ -67,6 +68,15 @@ pub(crate) struct Identity<'a> {
 }
 
 impl EventBus {
+    /// Stands in for the bus of a repository that has none, so that it cannot save an event without publishing it.
+    pub(crate) const ABSENT: Self = Self { inner: None };
+
+    fn inner(&self) -> Result<&Arc<Inner>> {
+        let why = "`configure_repository` publishes the events of this entity, but `Repository::new` has no event bus; use \
+                   `Postrider::entities` or `Repository::with_bus`";
+        self.inner.as_ref().ok_or_else(|| Error::new(ErrorKind::Invalid, "save", why))
+    }
+
     /// Creates an event bus with default options. Cancellation safe.
     ///
     /// # Errors
@@ -157,7 +167,7 @@ impl EventBus {
     /// [`PublishError::Codec`] if the event cannot be encoded or is too large, and [`PublishError::Transport`] if the broker
     /// would refuse it.
     pub fn outbox<E: Event>(&self, event: &E) -> Result<Changes, PublishError> {
-        self.inner.outbox(event, None)
+        self.inner()?.outbox(event, None)
     }
 
     /// As [`outbox`](Self::outbox), for the consequence of a message: see [`publish_from`](Self::publish_from).
@@ -172,7 +182,7 @@ impl EventBus {
         context: &Context,
         event: &E,
     ) -> Result<Changes, PublishError> {
-        self.inner.outbox(event, Some(context))
+        self.inner()?.outbox(event, Some(context))
     }
 
     /// For `Postrider::publish_on_commit`: as [`outbox_from`](Self::outbox_from), through the publisher's middleware.
@@ -182,7 +192,7 @@ impl EventBus {
         event: &E,
         cause: Option<&Context>,
     ) -> Result<Changes, PublishError> {
-        let inner = &*self.inner;
+        let inner = &**self.inner()?;
         let (key, envelope) = inner.keyed_envelope(event, cause)?;
         let mut changes = Changes::new();
         for envelope in before_commit(&*inner.transport, &inner.middleware, envelope).await? {
@@ -193,15 +203,11 @@ impl EventBus {
 
     /// Returns changes that publish a message on the transport of this bus.
     pub(crate) fn to_outbox(&self, key: &str, mut envelope: Envelope) -> Result<Changes> {
-        self.inner.mark_undeclared(&mut envelope);
-        self.inner.sent.add_envelope(RouteKind::Event, &envelope);
-        to_outbox(
-            &*self.inner.transport,
-            self.inner.transport.env(),
-            &self.inner.tenant,
-            key,
-            envelope,
-        )
+        let inner = self.inner()?;
+        Need::EVENTS.check(&*inner.transport)?;
+        inner.mark_undeclared(&mut envelope);
+        inner.sent.add_envelope(RouteKind::Event, &envelope);
+        to_outbox(&*inner.transport, inner.transport.env(), &inner.tenant, key, envelope)
     }
 
     /// Encodes an event that has an ID already.
@@ -211,19 +217,20 @@ impl EventBus {
         identity: Identity<'_>,
         cause: Option<&Context>,
     ) -> Result<Envelope, PublishError> {
-        let (_id, mut envelope) = event.envelope(&self.inner, identity, cause)?;
+        let (_id, mut envelope) = event.envelope(self.inner()?, identity, cause)?;
         telemetry::write_current(&mut envelope.message);
         Ok(envelope)
     }
 
     /// Returns the name of the topic exchange of event stores.
-    pub(crate) fn event_store_exchange(&self) -> String {
-        self.inner.naming.event_store_exchange()
+    pub(crate) fn event_store_exchange(&self) -> Result<String> {
+        Ok(self.inner()?.naming.event_store_exchange())
     }
 
     pub(crate) async fn declare_event_store(&self) -> Result<()> {
-        let topology = Topology::new().exchange(Exchange::topic(self.event_store_exchange()));
-        declare(&*self.inner.transport, &self.inner.naming, &topology).await.map(drop)
+        let Inner { transport, naming, .. } = &**self.inner()?;
+        let topology = Topology::new().exchange(Exchange::topic(naming.event_store_exchange()));
+        declare(&**transport, naming, &topology).await.map(drop)
     }
 
     /// As [`publish`](Self::publish), but takes the type of the event at run time. `version` and `aggregate_id` are
@@ -241,9 +248,9 @@ impl EventBus {
         aggregate_id: Option<&str>,
         data: &T,
     ) -> Result<MessageId, PublishError> {
-        let identity = Identity { aggregate_id, ..self.inner.new_identity() };
+        let identity = Identity { aggregate_id, ..self.inner()?.new_identity() };
         let kind = (event_type.to_owned().into(), version);
-        let (id, envelope) = self.inner.named_envelope(kind, data, identity, None)?;
+        let (id, envelope) = self.inner()?.named_envelope(kind, data, identity, None)?;
         self.send(event_type, id, envelope).await
     }
 
@@ -252,13 +259,13 @@ impl EventBus {
         event: EventVariant<'_>,
         cause: Option<&Context>,
     ) -> Result<MessageId, PublishError> {
-        let mut identity = self.inner.new_identity();
+        let mut identity = self.inner()?.new_identity();
         if let Some(cause) = cause {
             cause.recall_sends().await?;
         }
         let outgoing = cause.and_then(|cause| event.outgoing(cause));
         identity.id = outgoing.as_ref().map_or(identity.id, Outgoing::id);
-        let (mut id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        let (mut id, envelope) = event.envelope(self.inner()?, identity, cause)?;
         if !outgoing.as_ref().is_some_and(Outgoing::is_confirmed) {
             id = self.send(event.event_type(), id, envelope).await?;
         }
@@ -277,8 +284,8 @@ impl EventBus {
         let id = id.as_str().parse().map_err(|_| {
             Error::new(ErrorKind::Invalid, "publish", "the ID of an event must be a UUID")
         })?;
-        let (event, identity) = (event.variant(), Identity { id, ..self.inner.new_identity() });
-        let (id, envelope) = event.envelope(&self.inner, identity, cause)?;
+        let (event, identity) = (event.variant(), Identity { id, ..self.inner()?.new_identity() });
+        let (id, envelope) = event.envelope(self.inner()?, identity, cause)?;
         self.send(event.event_type(), id, envelope).await.map(drop)
     }
 
@@ -288,7 +295,7 @@ impl EventBus {
         id: MessageId,
         envelope: Envelope,
     ) -> Result<MessageId, PublishError> {
-        let Inner { watch, publisher, .. } = &*self.inner;
+        let Inner { watch, publisher, .. } = &**self.inner()?;
         let published = match watch.check() {
             Ok(()) => publisher.publish(envelope).await.inspect_err(|error| watch.report(error)),
             held => held,
@@ -322,7 +329,7 @@ impl EventBus {
         events: Vec<&E>,
         cause: Option<&Context>,
     ) -> Result<Vec<MessageId>, PublishError> {
-        let inner = &*self.inner;
+        let inner = &**self.inner()?;
         if let Some(cause) = cause {
             cause.recall_sends().await?;
         }
@@ -374,6 +381,7 @@ impl Inner {
         Identity { id, time, aggregate_id }: Identity<'_>,
         cause: Option<&Context>,
     ) -> Result<(MessageId, Envelope), PublishError> {
+        Need::EVENTS.check(&*self.transport)?;
         let id = MessageId::from(id);
         let mut message = Message::new("")
             .with_message_id(id.as_str().to_owned())
@@ -487,13 +495,12 @@ impl EventBusBuilder {
     ///
     /// Errors of [`Transport::declare`] and [`Transport::publisher`].
     pub async fn connect(self) -> Result<EventBus> {
-        Need::bindings("an event bus").warn(&*self.transport);
         let naming = Defaults::of(&self.transport).naming;
         let topology = Topology::new().exchange(Exchange::topic(naming.event_exchange()));
         declare(&*self.transport, &naming, &topology).await?;
         let publisher = self.transport.publisher(PublisherOptions::default()).await?;
         let bus = self.build(Some(publisher));
-        bus.inner.watch.remember().await;
+        bus.inner()?.watch.remember().await;
         Ok(bus)
     }
 
@@ -515,7 +522,7 @@ impl EventBusBuilder {
         let check = move |verdict| checker.check_verdict(verdict);
         let publisher = InstrumentedPublisher::new(publisher, &*self.transport, check);
         EventBus {
-            inner: Arc::new(Inner {
+            inner: Some(Arc::new(Inner {
                 tenant: Tenant::of(&self.transport),
                 sent: SentRoutes::of(&self.transport),
                 watch,
@@ -530,7 +537,7 @@ impl EventBusBuilder {
                 source: self.source,
                 cloud_events: self.cloud_events,
                 is_declared,
-            }),
+            })),
         }
     }
 }

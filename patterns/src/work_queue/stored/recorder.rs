@@ -118,7 +118,7 @@ impl Recorder {
         &self,
         message: &Message,
         info: &DeliveryInfo,
-(codec, submitted, first_name, reach): (Codec, Option<DateTime<Utc>>, &str, Reach),
+        (codec, submitted, first_name, reach): (Codec, Option<DateTime<Utc>>, &str, Reach),
         received: &Received<'_>,
         mut wait: StoreWait,
     ) -> Begun {
