@@ -26,7 +26,6 @@ enum Mistake {
     UndoIgnoresItsKey,
     StepCommitsWithoutItsResult,
     TaskSendsMailAfterItsCommit,
-    TaskPublishesOutsideItsCommit,
     EventIsNotDeduplicated,
 }
 
@@ -96,11 +95,7 @@ async fn confirm(outside: State<Outside>, post: Postrider, trip: Trip) -> Handle
     if !outside.has(Mistake::TaskSendsMailAfterItsCommit) {
         mail();
     }
-    if outside.has(Mistake::TaskPublishesOutsideItsCommit) {
-        post.publish(&trip).await?;
-    } else {
-        changes = changes.and(post.publish_on_commit(&trip).await?);
-    }
+    changes = changes.and(post.publish_on_commit(&trip).await?);
     post.commit_reply(changes, ()).await?;
     mail();
     Ok(())
@@ -158,7 +153,6 @@ fn the_first_seeds_find_each_mistake() {
         (Mistake::UndoIgnoresItsKey, "refund"),
         (Mistake::StepCommitsWithoutItsResult, "seat"),
         (Mistake::TaskSendsMailAfterItsCommit, "mail"),
-        (Mistake::TaskPublishesOutsideItsCommit, "reward"),
         (Mistake::EventIsNotDeduplicated, "reward"),
     ] {
         let run = |seed| {

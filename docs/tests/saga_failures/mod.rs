@@ -212,11 +212,16 @@ impl Scene {
                 (!failure.outlasts_hold || self.has_deadline) && !failure.is_refusal();
             if is_survived || failure.step >= self.pivot {
                 assert!(is_completed, "{failure:?}");
-            } else if !failure.is_after_effect && failure.way != Way::Absent {
+            } else if !failure.is_after_effect && !self.waits_for(failure.way) {
                 assert!(!is_completed, "{failure:?}");
             }
             check(&post, Ending { is_completed, failure }).await;
         }
+    }
+
+    /// A task has no timeout, and a step that has not ended can still succeed when its service returns.
+    fn waits_for(&self, way: Way) -> bool {
+        way == Way::Absent || way == Way::Timeout && self.task_queue.is_some()
     }
 
     /// Returns whether the saga has completed.

@@ -30,6 +30,7 @@ mod guard;
 mod in_memory;
 mod joins;
 mod key_state;
+mod steps;
 mod stored_key;
 
 use std::{fmt, sync::Arc, time::Duration};
@@ -40,14 +41,15 @@ use postrider_core::{HeaderValue, Headers};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-#[doc(hidden)]
-pub use self::joins::Joins;
 pub use self::{durable::DurableIdempotencyStore, in_memory::InMemoryIdempotencyStore};
 pub(crate) use self::{
     guard::{ClaimGuard, LEASE, withdraw},
     key_state::KeyState,
+    steps::run_step,
     stored_key::StoredKey,
 };
+#[doc(hidden)]
+pub use self::{joins::Joins, steps::is_noticed_by_undo};
 use crate::{
     error::{ErrorClass, HandlerError},
     message::{derived_id, headers},

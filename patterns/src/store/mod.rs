@@ -91,7 +91,7 @@ pub use self::search::{Position, Selection};
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
 #[doc(hidden)]
-pub use self::step_saves::{Reach, is_noticed_by_undo};
+pub use self::step_saves::Reach;
 pub(crate) use self::{
     changes::BATCH,
     clock::{is_ahead, with_clock_of},

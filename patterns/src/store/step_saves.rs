@@ -16,11 +16,7 @@ use std::{
 use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 
-use super::{Changes, ItemChange, Store, kinds};
-use crate::{
-    error::{HandlerError, codes},
-    message::derived_id,
-};
+use super::{Changes, ItemChange, kinds};
 
 /// That of an idempotency key. Marks are of the same kind, and are deleted with those.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -58,6 +54,10 @@ impl HandlerReach {
     pub(crate) fn get(&self) -> Reach {
         if self.commits_with_result.load(Relaxed) { Reach::Commits } else { self.declared }
     }
+
+    pub(crate) fn note_commit_with_result(&self) {
+        self.commits_with_result.store(true, Relaxed);
+    }
 }
 
 /// What a step has left for its undo.
@@ -75,23 +75,6 @@ pub(crate) enum Aftermath {
 }
 
 impl Aftermath {
-    /// Returns that of a step whose handler has run, without a stored success. A handler refuses before it has other effects.
-    pub(crate) async fn of_failure(
-        store: &dyn Store,
-        step_key: &str,
-        reach: Reach,
-        was_refused: bool,
-    ) -> Result<Self> {
-        let is_marked = store.item(kinds::IDEMPOTENCY_KEY, &mark_key(step_key)).await?.is_some();
-        Ok(match reach {
-            _ if is_marked => Self::Done,
-            _ if was_refused => Self::Unsaved,
-            Reach::Commits => Self::Unsaved,
-            Reach::Unknown => Self::Unknown,
-            Reach::Outside => Self::Done,
-        })
-    }
-
     /// Returns the header of an undo that must not save.
     pub(crate) const fn header(self) -> Option<&'static str> {
         match self {
@@ -105,31 +88,18 @@ impl Aftermath {
         if text == "unsaved" { Self::Unsaved } else { Self::Unknown }
     }
 
-    /// Runs the undo of the step. If that tries to save although it must not, its result is the [`refusal`](Self::refusal).
-    pub(crate) async fn undo<T>(
-        self,
-        undo: impl Future<Output = Result<T, HandlerError>>,
-    ) -> Result<T, HandlerError> {
-        if self == Self::Done {
-            return undo.await;
-        }
-        let watch = Watch::new(Role::Undo(self));
-        let result = CURRENT.scope(Arc::clone(&watch), undo).await;
-        if watch.has_tried.load(Relaxed) { Err(self.refusal()) } else { result }
-    }
-
-    /// With the code [`NOTHING_TO_UNDO`](codes::NOTHING_TO_UNDO), the undo counts as done.
-    pub(crate) fn refusal(self) -> HandlerError {
+    /// Returns why the undo must not save.
+    pub(crate) const fn reason(self) -> &'static str {
         match self {
-            Self::Unknown => HandlerError::rejected(codes::UNDO_IN_DOUBT, IN_DOUBT),
-            _ => HandlerError::rejected(codes::NOTHING_TO_UNDO, NOTHING_TO_UNDO),
+            Self::Unknown => IN_DOUBT,
+            _ => NOTHING_TO_UNDO,
         }
     }
 }
 
 #[derive(Debug)]
-enum Role {
-    /// With its key.
+pub(crate) enum Role {
+    /// With the key of its mark.
     Step(String, Env),
     Undo(Aftermath),
 }
@@ -142,65 +112,36 @@ struct Watch {
 }
 
 impl Watch {
-    fn new(role: Role) -> Arc<Self> {
-        Arc::new(Self { role, has_tried: AtomicBool::new(false) })
-    }
-
     /// Returns the mark that a commit of data needs. `has_result` is whether that commit may include the result.
     fn admit(&self, has_result: bool) -> Result<Option<ItemChange>> {
         match &self.role {
             Role::Step(..) if has_result && self.has_tried.load(Relaxed) => Ok(None),
             Role::Step(key, env) => {
-                let mark = ItemChange::put(kinds::IDEMPOTENCY_KEY, mark_key(key), Vec::new());
+                let mark = ItemChange::put(kinds::IDEMPOTENCY_KEY, key.clone(), Vec::new());
                 Ok(Some(mark.due_at(env.timestamp_after(RETENTION))))
             }
             Role::Undo(aftermath) => {
                 self.has_tried.store(true, Relaxed);
-                let why = aftermath.refusal().message().to_owned();
-                Err(Error::new(ErrorKind::Invalid, "commit", why))
+                Err(Error::new(ErrorKind::Invalid, "commit", aftermath.reason()))
             }
         }
     }
 }
 
-fn mark_key(step_key: &str) -> String {
-    derived_id(["saves of a step", step_key].map(str::as_bytes)).to_string()
+/// Runs a step or an undo. Also returns whether it [has tried](Watch::has_tried).
+pub(crate) async fn watch<F: Future>(role: Role, work: F) -> (F::Output, bool) {
+    let watch = Arc::new(Watch { role, has_tried: AtomicBool::new(false) });
+    let output = CURRENT.scope(Arc::clone(&watch), work).await;
+    (output, watch.has_tried.load(Relaxed))
 }
 
-/// Runs one attempt of a step, and marks what it saves. `reach` learns whether the handler commits with its result.
-pub(crate) async fn run_step<F: Future>(
-    key: &str,
-    env: &Env,
-    reach: Option<&HandlerReach>,
-    step: F,
-) -> F::Output {
-    let watch = Watch::new(Role::Step(key.to_owned(), env.clone()));
-    let output = CURRENT.scope(Arc::clone(&watch), step).await;
-    if let Some(reach) = reach.filter(|_| watch.has_tried.load(Relaxed)) {
-        reach.commits_with_result.store(true, Relaxed);
-    }
-    output
-}
-
-/// For the testkit: commits as the step of a saga would, and returns whether its undo would notice that.
-///
-/// # Errors
-///
-/// Those of the store.
-pub async fn is_noticed_by_undo(store: &dyn Store, changes: Changes) -> Result<bool> {
-    let env = Env::system();
-    let key = env.new_id().to_string();
-    run_step(&key, &env, None, store.commit(changes)).await?;
-    Ok(Aftermath::of_failure(store, &key, Reach::Commits, false).await? == Aftermath::Done)
-}
-
-/// Call it before a handler or a local step receives the changes that record its result.
-pub(crate) fn before_result() -> Result<(), HandlerError> {
+/// Call it before a handler or a local step receives the changes that record its result. Fails in an undo that must not save.
+pub(crate) fn before_result() -> Result<(), Aftermath> {
     let Ok(watch) = CURRENT.try_get() else { return Ok(()) };
     watch.has_tried.store(true, Relaxed);
     match watch.role {
         Role::Step(..) => Ok(()),
-        Role::Undo(aftermath) => Err(aftermath.refusal()),
+        Role::Undo(aftermath) => Err(aftermath),
     }
 }
 

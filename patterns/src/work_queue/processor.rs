@@ -30,10 +30,10 @@ use crate::{
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
-    idempotency::{ClaimGuard, IdempotencyStore, LEASE},
+    idempotency::{ClaimGuard, IdempotencyStore, LEASE, run_step},
     message::derived_id,
     middleware::complete_key,
-    store::{HandlerReach, LEASE_RECOVERY, step_saves},
+    store::{HandlerReach, LEASE_RECOVERY},
     version::{HandlerTable, Labelled},
 };
 
@@ -124,7 +124,7 @@ impl TaskProcessor {
                     match own.message_id().filter(|id| step_task::is_step(id)) {
                         // Boxed, because this future is part of that of each delivery.
                         Some(id) => {
-                            Box::pin(step_saves::run_step(
+                            Box::pin(run_step(
                                 id,
                                 own.env(),
                                 Some(reach),

@@ -81,7 +81,11 @@ async fn deploy(
     };
     let methods = ["charge", "refund", "panics", "number", "invoice"];
     let pack = async move |Pack(order), _| {
-        if is_broken { Err(HandlerError::invalid("a bug")) } else { Ok(order) }
+        if is_broken {
+            Err(HandlerError::unsupported("a bug").with_code("NOT_CONFIGURED"))
+        } else {
+            Ok(order)
+        }
     };
     let sagas = Sagas::new(&stage.transport, &stage.store)
         .on("order", move |saga, it| order(saga, it, is_broken));

@@ -249,7 +249,7 @@ async fn one_id_for_commands_to_two_aggregates_is_refused(world: &World) {
             reply.map_err(|error| error.class())
         };
         assert_eq!(send("ann").await, Ok("ann".to_owned()));
-        assert_eq!(send("bob").await, Err(ErrorClass::Invalid));
+        assert_eq!(send("bob").await, Err(ErrorClass::Rejected));
         assert_eq!(send("ann").await, Ok("ann".to_owned()));
     }
 }

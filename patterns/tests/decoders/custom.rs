@@ -166,8 +166,8 @@ async fn decoded_ids_deduplicate_and_cancel_tasks(world: &World) {
     ] {
         send(world, &transport, line(body).with_header("id", id.to_owned())).await;
     }
-    eventually(|| running.stats(), |stats| stats.acked == 7).await;
-    assert_eq!(log.items(), [1, 4, 5, 6]);
+    eventually(|| running.stats(), |stats| (stats.acked, stats.dead_lettered) == (5, 2)).await;
+    assert_eq!(log.items(), [1, 6]);
 }
 
 async fn reports_go_only_where_the_decoder_sends_them(world: &World) {

@@ -87,7 +87,7 @@ async fn the_end_of_a_hold_and_a_cancellation_undo_the_failed_step_too() {
 
     let ended = world.reaches("ends", Compensated).await;
     assert!((until..until + MINUTE).contains(&ended.ended_at.unwrap()), "{ended:?}");
-    assert_eq!(ended.result.unwrap().unwrap_err().code(), "BUG");
+    assert_eq!(ended.result.unwrap().unwrap_err().code(), "NOT_CONFIGURED");
     assert_eq!(["recall", "refund"].map(|it| world.shop.runs(it).len()), [2, 2]);
 }
 

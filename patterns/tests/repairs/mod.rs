@@ -141,7 +141,8 @@ impl World {
     }
 
     fn sagas(&self) -> Sagas {
-        Sagas::new(&self.transport, &self.store).on("order", order).on("packing", packing)
+        let sagas = Sagas::new(&self.transport, &self.store).hold_failures(Duration::ZERO);
+        sagas.on("order", order).on("packing", packing)
     }
 
     async fn holding(&self) -> RunningSagas {
@@ -205,5 +206,5 @@ async fn packing(saga: Saga, number: u64) -> Result<u64, HandlerError> {
 }
 
 fn bug() -> Result<Value, HandlerError> {
-    Err(HandlerError::invalid("a bug").with_code("BUG"))
+    Err(HandlerError::unsupported("a bug").with_code("NOT_CONFIGURED"))
 }

@@ -34,12 +34,12 @@ async fn selects_sagas_by_step_code_and_time() {
     let expected = [
         (query(SagaFilter::Held), "call task"),
         (query(SagaFilter::Paused), "paused"),
-        (all().with_error_code("BUG"), "call undone"),
+        (all().with_error_code("NOT_CONFIGURED"), "call undone"),
         (all().with_step("depot.ship").with_before(noon), "undone"),
         (all().with_step("ship").with_since(noon), "call"),
         (all().with_step("pack").with_error_code("JAM"), "task"),
         (all().with_step("charge"), "paused"),
-        (all().with_step("pack").with_error_code("BUG"), ""),
+        (all().with_step("pack").with_error_code("NOT_CONFIGURED"), ""),
     ];
     for (query, ids) in expected {
         assert_eq!(

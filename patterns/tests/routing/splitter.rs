@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use postrider_core::{Message, Queue};
 use postrider_patterns::{
-    Codec, Defaults, codes, headers,
+    Codec, codes, headers,
     routing::{Aggregator, Completion, Field, Partitioner, Route, Splitter},
 };
 use serde_json::{Value, json};

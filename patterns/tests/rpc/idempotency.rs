@@ -73,7 +73,8 @@ async fn withdrawn_request_is_not_handled_by_any_server(world: &World) {
     ] {
         for _ in 0..2 {
             assert_eq!(withdraw(&client, key).await.unwrap(), was_handled, "{key}");
-            let error = reserve(&client, key, None).await.unwrap_err();
+            let input = (key == "refused").then_some(ErrorClass::Rejected);
+            let error = reserve(&client, key, input).await.unwrap_err();
             assert_eq!((error.class(), error.code()), (ErrorClass::Rejected, code), "{key}");
         }
     }
@@ -114,7 +115,7 @@ async fn definite_errors_are_stored_and_others_are_not(world: &World) {
         let runs = log.items().len();
         let outcomes = [
             reserve(&client, class.as_str(), Some(class)).await,
-            reserve(&client, class.as_str(), None).await,
+            reserve(&client, class.as_str(), Some(class).filter(|it| !it.is_retryable())).await,
         ];
         let keys = log.items().split_off(runs);
         if class.is_retryable() {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use postrider_patterns::{
-    CallOptions, CommandBus, Context, Defaults, HandlerError, QueryBus, Request, RpcClient,
-    RpcServer, Service, codes,
+    CallOptions, CommandBus, Context, HandlerError, QueryBus, Request, RpcClient, RpcServer,
+    Service, codes,
     discovery::{Pick, Registry},
 };
 use serde::{Deserialize, Serialize};

@@ -69,7 +69,9 @@ async fn an_idempotency_key_survives_a_rename_but_not_another_reply(world: &Worl
     let client = RpcClient::new(&transport).await.unwrap();
     let key = || CallOptions::default().with_idempotency_key("order-7");
     assert_eq!(client.call_with("shop", &Euros { amount: 1 }, key()).await.unwrap(), 100);
-    assert_eq!(client.call_with("shop", &Renamed { amount: 2 }, key()).await.unwrap(), 100);
+    assert_eq!(client.call_with("shop", &Renamed { amount: 1 }, key()).await.unwrap(), 100);
+    let error = client.call_with("shop", &Renamed { amount: 2 }, key()).await.unwrap_err();
+    assert_eq!(error.code(), "KEY_REUSED");
     let error = client.call_with("shop", &Cents { amount: 3 }, key()).await.unwrap_err();
     assert!(error.to_string().contains("has succeeded as version 1"), "{error}");
     assert!(client.withdraw("shop", "cost", "order-7", CallOptions::default()).await.unwrap());

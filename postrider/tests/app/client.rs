@@ -1,7 +1,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use postrider::{
-    CancelOutcome, Defaults, ErrorKind, Transport,
+    CancelOutcome, ErrorKind, Transport,
     core::{Env, Exchange, Topology},
     inmemory::{Broker, InMemory},
     prelude::*,

@@ -63,7 +63,7 @@ struct Noted(u32);
 struct Pay(u32);
 
 #[derive(Serialize, Deserialize, Saga)]
-#[saga("cart", signals = [Add])]
+#[saga("cart", signals = [Add], status = Vec<u32>)]
 struct Cart;
 
 #[derive(Serialize, Deserialize, Signal)]

@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future;
 use postrider_core::{Address, Envelope, ErrorKind, Message};
-use postrider_patterns::store::{Changes, Expected, ItemChange, Store, is_noticed_by_undo};
+use postrider_patterns::{
+    idempotency::is_noticed_by_undo,
+    store::{Changes, Expected, ItemChange, Store},
+};
 use tokio::{sync::Barrier, time::sleep};
 
 use super::{

@@ -11,7 +11,7 @@ use crate::{
     consumer::{CompleteKey, Context, Format, KeySource},
     error::{ErrorClass, HandlerError, codes},
     idempotency::Joins,
-    store::{Changes, step_saves},
+    store::{Aftermath, Changes, step_saves},
     version,
 };
 
@@ -126,7 +126,7 @@ impl Context {
     /// Otherwise the errors of the store, or a [released](HandlerError::is_released) one if the wait for it has ended. Return
     /// that unchanged.
     pub async fn completion(&self) -> Result<Completion, HandlerError> {
-        step_saves::before_result()?;
+        step_saves::before_result().map_err(Aftermath::refusal)?;
         let complete = match self.key_source() {
             Some(KeySource::Durable(key)) => {
                 self.set_committing(true);

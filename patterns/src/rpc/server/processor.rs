@@ -25,7 +25,7 @@ use crate::{
     error::{ErrorClass, HandlerError, codes},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
-        StoredReply,
+        StoredReply, run_step,
     },
     message::headers,
     middleware::ClaimedKey,
@@ -36,7 +36,7 @@ use crate::{
         wire::RequestHead,
         withdraw::{command_key, request_key},
     },
-    store::{Aftermath, step_saves},
+    store::Aftermath,
     telemetry::record_error,
     version::{self, Accepts, HandlerTable, Labelled},
 };
@@ -460,7 +460,7 @@ impl Run<'_> {
             (Some(aftermath), _) => aftermath.undo(handling).await,
             (None, Some(key)) if !is_atomic => {
                 let (key, reach) = (first_key(key).unwrap_or(key), Some(&self.accepts.reach));
-                step_saves::run_step(key, self.context.env(), reach, handling).await
+                run_step(key, self.context.env(), reach, handling).await
             }
             (None, _) => handling.await,
         }

@@ -58,7 +58,7 @@ impl RunningSagas {
     #[doc(hidden)]
     pub fn starting_for(
         mut self,
-        handler: Option<&crate::Context>,
+        handler: Option<&crate::consumer::Context>,
         metadata: Option<Arc<serde_json::Value>>,
     ) -> Self {
         self.client = self.client.starting_for(handler, metadata);

@@ -35,7 +35,9 @@ use crate::{
         },
         function::encode_step_result,
     },
-    store::{Changes, Duty, Expected, Item, ItemChange, Next, kinds::STEP_RESULT, step_saves},
+    store::{
+        Aftermath, Changes, Duty, Expected, Item, ItemChange, Next, kinds::STEP_RESULT, step_saves,
+    },
 };
 
 /// A mark refuses late commits for this long, as an idempotency key does. It also stays while its saga runs.
@@ -121,7 +123,7 @@ impl StepCommit {
     ///
     /// If the journal cannot store the result, or if an undo must not commit.
     pub fn reply(&self, result: &impl Serialize) -> Result<Changes, HandlerError> {
-        step_saves::before_result()?;
+        step_saves::before_result().map_err(Aftermath::refusal)?;
         self.0.is_prepared.store(true, Relaxed);
         Ok(self.0.mark.put(Ok(storable(encode_step_result(result)?, LEVELS_IN_JOURNAL)?)))
     }

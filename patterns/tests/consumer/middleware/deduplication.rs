@@ -21,7 +21,7 @@ tests! {
         a_crash_after_the_commit_repeats_no_effect,
         a_handler_that_fails_after_its_commit_has_succeeded,
         a_handler_that_has_lost_its_message_commits_nothing,
-        effects_without_a_message_id_are_repeated,
+        a_message_without_an_id_has_no_effect,
         effects_need_a_durable_store,
         several_handlers_of_an_event_cannot_commit_its_key;
 }
@@ -61,7 +61,7 @@ async fn detects_duplicates_by_message_id_or_idempotency_key(world: &World) {
         let message = with_id(Some(id)).with_header(headers::IDEMPOTENCY_KEY, "7");
         message.with_header(headers::CALLER, caller)
     };
-    let by_id = [Some("1"), Some("1"), Some("2"), None, None].map(with_id).to_vec();
+    let by_id = [Some("1"), Some("1"), Some("2")].map(with_id).to_vec();
     let by_key = vec![
         with_key("3", "ann"),
         with_key("4", "ann"),
@@ -184,13 +184,13 @@ async fn a_handler_that_has_lost_its_message_commits_nothing(world: &World) {
     assert_eq!((count(&store, "run").await, count(&store, "payment").await), (2, 1));
 }
 
-async fn effects_without_a_message_id_are_repeated(world: &World) {
+async fn a_message_without_an_id_has_no_effect(world: &World) {
     let transport = world.transport().await;
     let store = new_store(&transport);
     submit_twice(world, &transport, None).await;
     let running = start_payments(world, &transport, &store, Duration::ZERO, succeed).await;
-    eventually(|| running.stats().acked, |acked| *acked == 2).await;
-    assert_eq!(count(&store, "payment").await, 2);
+    eventually(|| running.stats().dead_lettered, |dead| *dead == 2).await;
+    assert_eq!(count(&store, "payment").await, 0);
 }
 
 async fn effects_need_a_durable_store(world: &World) {

@@ -1,6 +1,13 @@
 //! How long idempotency keys and replies are kept.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering::SeqCst},
+    },
+    time::Duration,
+};
 
 use postrider_core::{HeaderValue, Headers};
 use postrider_patterns::{
@@ -52,13 +59,13 @@ async fn replies_are_kept_for_the_retention(world: &World) {
         ("b", RpcServer::new("b").idempotency_retention(HOUR).idempotent_with(&store)),
         ("c", RpcServer::new("c").idempotency_store(Arc::new(keys.with_retention(HOUR)))),
     ] {
-        let echo = |number: u8, _: Context| async move { Ok(number) };
-        let _server = server.method_named("echo", echo).start(&transport).await.unwrap();
-        for (pause, number, expected) in [(SECOND, 1, 1), (HOUR - SECOND, 2, 1), (2 * SECOND, 3, 3)]
-        {
+        let runs = AtomicU8::new(1);
+        let count = move |(): (), _: Context| ready(Ok(runs.fetch_add(1, SeqCst)));
+        let _server = server.method_named("count", count).start(&transport).await.unwrap();
+        for (pause, expected) in [(SECOND, 1), (HOUR - SECOND, 1), (2 * SECOND, 2)] {
             sleep(pause).await;
             let options = CallOptions::default().with_idempotency_key("7");
-            let reply: u8 = client.call_named(name, "echo", &number, options).await.unwrap();
+            let reply: u8 = client.call_named(name, "count", &(), options).await.unwrap();
             assert_eq!(reply, expected, "{name}");
         }
     }

@@ -59,8 +59,10 @@ impl World {
         self.sagas_with(&self.store())
     }
 
+    /// Without holds, which the tests of repairs cover.
     fn sagas_with(&self, store: &Arc<dyn Store>) -> Sagas {
-        Sagas::new(&connect(&self.broker), store).on("take_order", take_order)
+        let sagas = Sagas::new(&connect(&self.broker), store).hold_failures(Duration::ZERO);
+        sagas.on("take_order", take_order)
     }
 
     async fn start(&self) -> RunningSagas {

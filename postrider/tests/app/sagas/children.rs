@@ -142,7 +142,7 @@ async fn a_child_is_undone_if_its_result_cannot_be_decoded() {
     let world = World::new();
     let changed = async |saga: Saga, it: Part| part(saga, it).await.map(|()| "a new result");
     let whole = async |saga: Saga, _: Whole| saga.child(&quick("a")).await.map(|()| String::new());
-    let _service = world.start(|it| it.saga_fn(whole).saga("part", changed)).await;
+    let _service = world.start(|it| without_holds(it).saga_fn(whole).saga("part", changed)).await;
     assert_eq!(code(in_time(world.post.saga("1").run(&Whole)).await), "UNDECODABLE");
     assert_eq!(world.log.lines(), ["do a", "undo a"]);
 }

@@ -99,6 +99,8 @@ async fn a_committed_signal_that_finds_no_room_is_a_problem() {
 
     saga.cancel("it is blocked").await.unwrap();
     sleep(MINUTE).await;
+    world.post.saga_client().unwrap().dismiss("1").await.unwrap();
+    sleep(MINUTE).await;
     assert_eq!(service.monitor().health().problems, []);
 }
 

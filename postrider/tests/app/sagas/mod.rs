@@ -81,6 +81,12 @@ impl World {
     }
 }
 
+fn without_holds<S: Clone + Send + Sync + 'static>(
+    service: ServiceBuilder<S>,
+) -> ServiceBuilder<S> {
+    service.sagas(|sagas| sagas.hold_failures(Duration::ZERO))
+}
+
 fn client(broker: &Broker, store: &Arc<dyn Store>) -> Postrider {
     let transport: Arc<dyn Transport> = Arc::new(InMemory::connect_to(broker).unwrap());
     Postrider::new(&transport).with_store(store)

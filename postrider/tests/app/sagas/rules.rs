@@ -286,7 +286,7 @@ async fn a_result_that_the_journal_cannot_hold_fails_its_step_once() {
         }
     };
     let post = client(&world.broker, &world.store);
-    let service = post.service("flows").saga("nest", flow);
+    let service = without_holds(post.service("flows")).saga("nest", flow);
     let _service = service.task(async |Nest(it)| anyhow::Ok(nested(it))).start().await.unwrap();
     for (is_task, deepest) in [(false, 96), (true, 94)] {
         for levels in [deepest, deepest + 1, 124] {

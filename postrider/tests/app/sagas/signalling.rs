@@ -48,7 +48,7 @@ async fn a_signal_and_its_undo_reach_a_saga_that_runs() {
     assert_eq!(run("in time", true).await, "JAM");
     in_time(world.post.saga::<Lock>("printer").result()).await.unwrap();
     assert_eq!(world.log.lines(), ["Acquire", "Release"]);
-    assert_eq!(run("too late", true).await, "NOT_FOUND");
+    assert_eq!(run("too late", true).await, "SAGA_ENDED");
 }
 
 #[tokio::test(start_paused = true)]

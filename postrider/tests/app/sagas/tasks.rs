@@ -61,7 +61,7 @@ async fn a_cancelled_saga_takes_its_waiting_task_with_it() {
     assert!(matches!(in_time(saga.result()).await, Err(SagaError::Failed(_))));
     let _worker = world.start(|it| it.task(work)).await;
     sleep(MINUTE).await;
-    assert_eq!(world.log.lines(), ["undo"]);
+    assert_eq!(world.log.lines(), [""; 0], "neither the task nor its undo");
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,7 +84,7 @@ async fn after_the_pivot_a_failed_task_waits_for_its_redrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purged_task_fails_its_step() {
+async fn a_purged_task_holds_its_saga() {
     let world = World::new();
     let sagas = world.start(|it| it.saga_fn(job)).await;
     let saga = world.post.saga("1");
@@ -93,7 +93,8 @@ async fn a_purged_task_fails_its_step() {
     assert_eq!(world.post.transport().purge("work").await.unwrap(), 1);
     sagas.stop().await;
     let _service = world.start(|it| it.saga_fn(job).task(work)).await;
-    assert_eq!(code(in_time(saga.result()).await), "MESSAGE_LOST");
+    let error = in_time(saga.result()).await.unwrap_err();
+    assert!(error.is_held() && error.to_string().contains("MESSAGE_LOST"), "{error}");
 }
 
 async fn redrive(world: &World) {

@@ -14,6 +14,7 @@ use crate::{
     codec::{AnyEncoding, FiniteJson},
     consumer::{WorkFailure, outage_delay},
     error::{ErrorClass, HandlerError, RpcError, codes},
+    idempotency::run_step,
     message::headers,
     rpc::{CallOptions, RpcClient},
     saga::{
@@ -22,7 +23,7 @@ use crate::{
         function::StepClosure,
         worker::step_commits::{Commits, run_function},
     },
-    store::{Aftermath, step_saves},
+    store::Aftermath,
 };
 
 /// How long a step with the default retries waits for servers that have left their queue, before its retries count. They
@@ -198,8 +199,7 @@ impl Attempts {
             }
             Work::Run(work) => {
                 let running = self.run_closure(effect, work);
-                let result =
-                    step_saves::run_step(&self.policy.key, &self.runner.env, None, running).await;
+                let result = run_step(&self.policy.key, &self.runner.env, None, running).await;
                 result.map_err(Failure::sent).and_then(kept)
             }
             Work::LocalUndo(undo, step) => {
