@@ -256,7 +256,11 @@ mod tests {
         let second = Duration::from_secs(1);
         for version in [Version { major: 3, minor: 13 }, Version { major: 4, minor: 3 }] {
             for queue in [
-                Queue::classic("q").with_expires(second).with_max_length(5).with_max_priority(9),
+                Queue::classic("q")
+                    .with_expires(second)
+                    .with_max_length(5)
+                    .with_overflow(Overflow::DropHead)
+                    .with_max_priority(9),
                 Queue::durable("q").without_delivery_limit().single_active_consumer(),
                 Queue::durable("q")
                     .with_delivery_limit(3)

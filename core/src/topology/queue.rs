@@ -138,7 +138,7 @@ pub struct Queue {
     pub max_length: Option<u64>,
     /// The maximum size of ready message bodies in bytes. Default: unlimited.
     pub max_length_bytes: Option<u64>,
-    /// What happens at the maximum length. Default: the oldest message is dropped.
+    /// What happens at the maximum length. [`with_max_length`](Self::with_max_length) has the default.
     pub overflow: Overflow,
     /// Where dead letters go. Default: they are dropped.
     pub dead_letter: Option<DeadLetter>,
@@ -252,18 +252,25 @@ impl Queue {
         self
     }
 
-    /// Sets [`max_length`](Self::max_length).
+    /// Sets [`max_length`](Self::max_length). A durable queue then rejects messages while it is full. To drop the oldest ones instead,
+    /// call [`with_overflow`](Self::with_overflow) afterwards.
     #[must_use]
     pub fn with_max_length(mut self, messages: u64) -> Self {
         self.max_length = Some(messages);
-        self
+        self.losing_nothing()
     }
 
-    /// Sets [`max_length_bytes`](Self::max_length_bytes).
+    /// Sets [`max_length_bytes`](Self::max_length_bytes), and the overflow as [`with_max_length`](Self::with_max_length) does.
     #[must_use]
     pub fn with_max_length_bytes(mut self, bytes: u64) -> Self {
         self.max_length_bytes = Some(bytes);
-        self
+        self.losing_nothing()
+    }
+
+    fn losing_nothing(self) -> Self {
+        // A stream removes old segments, and has no other overflow.
+        let keeps_messages = self.durable && self.kind != QueueKind::Stream;
+        if keeps_messages { self.with_overflow(Overflow::RejectPublish) } else { self }
     }
 
     /// Sets [`overflow`](Self::overflow).

@@ -11,7 +11,7 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{
-    Address, Binding, Envelope, Exchange, HeaderValue, Message, Queue, Result, Topology,
+    Address, Binding, Envelope, Exchange, HeaderValue, Message, Overflow, Queue, Result, Topology,
 };
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +109,9 @@ impl Setting {
     fn retaining(&self, queue: Queue, what: &str) -> Topology {
         let binding =
             Binding::queue(self.naming.config_exchange(), queue.name.clone(), self.key(what));
-        self.exchange().queue(queue.with_max_length(1)).bind(binding)
+        self.exchange()
+            .queue(queue.with_max_length(1).with_overflow(Overflow::DropHead))
+            .bind(binding)
     }
 
     /// A classic queue, because on all versions of RabbitMQ, a message that was read and released returns to its old

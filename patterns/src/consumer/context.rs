@@ -141,6 +141,20 @@ impl Context {
         self
     }
 
+    /// Returns a context for one attempt of a saga's local step, which has this one as its cause.
+    pub(crate) fn of_step(
+        &self,
+        key: Uuid,
+        began: DateTime<Utc>,
+        requests: &Arc<FailedRequests>,
+    ) -> Self {
+        let mut envelope = (*self.0.envelope).clone();
+        envelope.message.timestamp = Some(began);
+        Self::new(Arc::new(envelope), self.0.info.clone(), self.0.env.clone(), &self.0.abort)
+            .with_idempotency_key(Some(key))
+            .of_request(Some(requests))
+    }
+
     pub(super) fn sends(&self) -> &Sends {
         &self.0.sends
     }

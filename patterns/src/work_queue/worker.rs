@@ -409,7 +409,7 @@ impl Worker {
     /// - [`ErrorKind::Unsupported`] if the transport lacks a capability, or does not support the retry policy or the
     ///   consumer timeout.
     /// - [`ErrorKind::Mismatch`] if the queue exists as a stream, or with a shorter [time to live](Self::ttl).
-    /// Other existing queues are adopted.
+    ///   Other existing queues are adopted.
     /// - Errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`].
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let capabilities = transport.capabilities();

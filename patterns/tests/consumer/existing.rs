@@ -84,7 +84,11 @@ async fn reads_the_arguments_of_an_existing_queue(world: &World) {
     assert_eq!(transport.adopt_queue(&wanted).await.unwrap(), Existing::Missing);
     let route = postrider_core::DeadLetter::to("").with_routing_key("dead");
     for queue in [
-        Queue::classic(world.name("a")).with_max_priority(5).with_expires(HOUR).with_max_length(7),
+        Queue::classic(world.name("a"))
+            .with_max_priority(5)
+            .with_expires(HOUR)
+            .with_max_length(7)
+            .with_overflow(Overflow::DropHead),
         Queue::durable(world.name("b")).without_delivery_limit().single_active_consumer(),
         Queue::durable(world.name("c")).with_dead_letter(route).with_at_least_once_dead_letters(),
     ] {
@@ -171,7 +175,10 @@ async fn retries_in_the_process_if_a_full_queue_would_lose_a_message(world: &Wor
 
 async fn retries_in_the_process_outlast_the_consumer_timeout(world: &World) {
     let (transport, attempts, queue) = (world.transport().await, Log::default(), world.job_queue());
-    let dropping = Queue::durable(queue.clone()).with_delivery_limit(2).with_max_length(9);
+    let dropping = Queue::durable(queue.clone())
+        .with_delivery_limit(2)
+        .with_max_length(9)
+        .with_overflow(Overflow::DropHead);
     let route = dead_letter_route(&world.naming(), &queue);
     declare_queue(&*transport, dropping.with_dead_letter(route).with_overflow(Overflow::DropHead))
         .await;
@@ -187,7 +194,7 @@ async fn retries_in_the_process_outlast_the_consumer_timeout(world: &World) {
 
 async fn copies_resume_when_a_full_queue_has_room(world: &World) {
     let (transport, gate, name) = (world.transport().await, Gate::default(), world.job_queue());
-    let queue = Queue::classic(name.clone()).with_max_length(1);
+    let queue = Queue::classic(name.clone()).with_max_length(1).with_overflow(Overflow::DropHead);
     declare_queue(&*transport, queue.with_overflow(Overflow::RejectPublish)).await;
     let (handler_gate, attempts) = (gate.clone(), Log::default());
     let log = attempts.clone();

@@ -141,7 +141,10 @@ async fn kept_dead_letters_wait_for_space_and_count_toward_the_length(world: &Wo
     let transport = world.transport().await;
     let dead = Queue::classic("dead").with_max_length(1).with_overflow(Overflow::RejectPublish);
     declare_queue(&*transport, dead).await;
-    let source = Queue::durable("source").with_max_length(2).with_message_ttl(Duration::ZERO);
+    let source = Queue::durable("source")
+        .with_max_length(2)
+        .with_overflow(Overflow::DropHead)
+        .with_message_ttl(Duration::ZERO);
     declare_queue(&*transport, keeping(source)).await;
     let publisher = transport.publisher(PublisherOptions::default()).await.unwrap();
     for (body, is_stored) in [("a", true), ("b", true), ("c", true), ("d", false)] {

@@ -1,6 +1,6 @@
 use std::{collections::BTreeSet, sync::Arc};
 
-use postrider_core::{Action, Target, Topology, Transport};
+use postrider_core::{Action, Overflow, Target, Topology, Transport};
 use postrider_patterns::{
     RetryPolicy, StreamReceiver, Subscription,
     routing::{Aggregator, Completion, Condition, Field, InMemoryTables, Router, Splitter},
@@ -56,7 +56,7 @@ fn share_one_queue(topology: &mut Topology) {
             binding.target = Target::Queue(first.name.clone());
         }
     }
-    topology.queues.push(first.with_max_length_bytes(64 << 20));
+    topology.queues.push(first.with_max_length_bytes(64 << 20).with_overflow(Overflow::DropHead));
 }
 
 async fn plan_contains_everything_that_is_declared(world: &World) {

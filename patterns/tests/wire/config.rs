@@ -1,4 +1,4 @@
-use postrider_core::{Address, Binding, Exchange, Message, Queue, Topology};
+use postrider_core::{Address, Binding, Exchange, Message, Overflow, Queue, Topology};
 use postrider_patterns::{
     Codec,
     config::{Config, ConfigPublisher},
@@ -118,17 +118,23 @@ async fn retained_value() {
     publisher.publish(&Pricing { discount: 10 }).await.unwrap();
     let expected = Topology::new()
         .exchange(Exchange::direct("config"))
-        .queue(Queue::classic("config_orders.pricing").with_max_length(1))
+        .queue(
+            Queue::classic("config_orders.pricing")
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead),
+        )
         .bind(Binding::queue("config", "config_orders.pricing", "value.orders.pricing"))
         .queue(
             Queue::durable("config_orders.pricing#replicated")
                 .without_delivery_limit()
-                .with_max_length(1),
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead),
         )
         .queue(
             Queue::durable("config_orders.pricing#history")
                 .without_delivery_limit()
-                .with_max_length(1),
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead),
         )
         .bind(Binding::queue("config", "config_orders.pricing#history", "history.orders.pricing"));
     assert!(transport.plan(&expected).await.unwrap().is_up_to_date());

@@ -234,7 +234,7 @@ async fn a_declared_key_demands_an_order() {
     let error = service().start().await.unwrap_err().to_string();
     let line = r#".subscription("all", |it| it.ordered_by_key(8))"#;
     assert!(error.contains("'booked' have a key") && error.contains(line), "{error}");
-    service().subscription("all", |it| it.ordered_by_key(8)).start().await.unwrap();
+    let _ordered = service().subscription("all", |it| it.ordered_by_key(8)).start().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -71,7 +71,7 @@ struct Cart;
 struct Add(u32);
 
 /// The message whose handler sends the others.
-#[derive(Serialize, Deserialize, Task, Event, Request)]
+#[derive(Clone, Serialize, Deserialize, Task, Event, Request)]
 #[task("order")]
 #[event("order")]
 #[request("order", service = "shop")]
@@ -86,8 +86,8 @@ fn with_store(transport: &Arc<dyn Transport>) -> Postrider {
     Postrider::new(transport).with_store(&(store as _))
 }
 
-fn mail(text: impl ToString) -> Mail {
-    Mail(text.to_string())
+fn mail(text: impl std::fmt::Display) -> Mail {
+    Mail(format!("{text}"))
 }
 
 async fn receivers(post: &Postrider, log: &Log) -> RunningService {
@@ -161,6 +161,16 @@ async fn retries_of_a_task_on_any_instance_send_nothing_again() {
         post.submit_with(&Order(1), options).await.unwrap();
         assert_sent_once(&post, &log).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_of_a_local_step_send_nothing_again() {
+    let (post, log) = (with_store(&transport()), Log::default());
+    let order = async |saga: Saga, (): ()| saga.step("send", send_each_kind, Order(1)).await;
+    let shop = post.service("shop").state(log.clone()).saga("order", order);
+    let _services = (receivers(&post, &log).await, shop.start().await.unwrap());
+    post.start_saga("order", "1", &()).await.unwrap();
+    assert_sent_once(&post, &log).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,8 @@ pub(super) fn behaviours() -> Vec<Behaviour> {
 
 async fn drops_oldest_message_at_max_length(ctx: TestContext) {
     for queue in ctx.both_kinds() {
-        let queue = ctx.declare_queue(queue.with_max_length(10)).await;
+        let queue =
+            ctx.declare_queue(queue.with_max_length(10).with_overflow(Overflow::DropHead)).await;
         ctx.publish(&queue, numbers(0..25)).await;
         ctx.wait_for_ready(&queue, 10).await;
         ctx.assert_messages(&queue, &numbers(15..25)).await;
@@ -43,7 +44,9 @@ fn large(n: usize) -> String {
 async fn drops_oldest_message_at_max_length_bytes(ctx: TestContext) {
     let bodies = |range: Range<usize>| range.map(large).collect::<Vec<_>>();
     for queue in ctx.both_kinds() {
-        let queue = ctx.declare_queue(queue.with_max_length_bytes(105_000)).await;
+        let queue = ctx
+            .declare_queue(queue.with_max_length_bytes(105_000).with_overflow(Overflow::DropHead))
+            .await;
         ctx.publish(&queue, bodies(0..25)).await;
         ctx.wait_for_ready(&queue, 10).await;
         ctx.assert_messages(&queue, &bodies(15..25)).await;
@@ -53,7 +56,10 @@ async fn drops_oldest_message_at_max_length_bytes(ctx: TestContext) {
 async fn dead_letters_messages_dropped_at_max_length(ctx: TestContext) {
     for queue in ctx.both_kinds() {
         let dead = ctx.classic(&format!("dead-{}", queue.kind)).await;
-        let queue = queue.with_max_length(2).with_dead_letter(dead_letters_to(&dead));
+        let queue = queue
+            .with_max_length(2)
+            .with_overflow(Overflow::DropHead)
+            .with_dead_letter(dead_letters_to(&dead));
         let queue = ctx.declare_queue(queue).await;
         ctx.publish(&queue, numbers(0..5)).await;
         let mut dead_letters = ctx.consume(&dead, 10).await;
@@ -116,7 +122,8 @@ async fn rejects_publishes_at_max_length_bytes(ctx: TestContext) {
 }
 
 async fn max_length_does_not_count_unacked_messages(ctx: TestContext) {
-    let queue = Queue::classic(ctx.name("unacked")).with_max_length(3);
+    let queue =
+        Queue::classic(ctx.name("unacked")).with_max_length(3).with_overflow(Overflow::DropHead);
     let queue = ctx.declare_queue(queue).await;
     let mut reader = ctx.consume(&queue, 3).await;
     ctx.publish(&queue, numbers(0..3)).await;

@@ -96,8 +96,16 @@ async fn reports_conflicting_argument_of_queue(ctx: TestContext) {
     for (argument, wanted) in [
         ("message_ttl", existing("message_ttl").with_message_ttl(ttl)),
         ("expires", existing("expires").with_expires(ttl * 60)),
-        ("max_length", existing("max_length").with_max_length(10)),
-        ("max_length_bytes", existing("max_length_bytes").with_max_length_bytes(10)),
+        (
+            "max_length",
+            existing("max_length").with_max_length(10).with_overflow(Overflow::DropHead),
+        ),
+        (
+            "max_length_bytes",
+            existing("max_length_bytes")
+                .with_max_length_bytes(10)
+                .with_overflow(Overflow::DropHead),
+        ),
         ("dead_letter", existing("dead_letter").with_dead_letter(letters)),
         ("max_priority", existing("max_priority").with_max_priority(5)),
         ("single_active_consumer", existing("single_active_consumer").single_active_consumer()),

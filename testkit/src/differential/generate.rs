@@ -397,7 +397,7 @@ impl Generator {
                 self.queue(name)
             }
             2 => Queue::classic("amq.mine"),
-            _ => existing.with_max_length(17),
+            _ => existing.with_max_length(17).with_overflow(Overflow::DropHead),
         };
         self.declare(Topology::new().queue(queue));
     }

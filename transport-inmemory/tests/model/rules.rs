@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use futures_util::StreamExt;
 use postrider_core::{
     Address, Binding, Capabilities, ConsumerOptions, DeadLetter, Delay, Envelope, ErrorKind,
-    Exchange, Headers, Message, Publisher, PublisherExt, PublisherOptions, Queue, Topology,
-    Transport, TransportEvent,
+    Exchange, Headers, Message, Overflow, Publisher, PublisherExt, PublisherOptions, Queue,
+    Topology, Transport, TransportEvent,
 };
 use postrider_transport_inmemory::{Broker, InMemory};
 
@@ -82,7 +82,10 @@ async fn follows_long_chains_of_dead_letter_queues() {
     let mut topology = Topology::new().queue(Queue::durable(name(LENGTH)));
     for n in 0..LENGTH {
         let next = DeadLetter::to("").with_routing_key(name(n + 1));
-        let link = Queue::classic(name(n)).with_max_length(0).with_dead_letter(next);
+        let link = Queue::classic(name(n))
+            .with_max_length(0)
+            .with_overflow(Overflow::DropHead)
+            .with_dead_letter(next);
         topology = topology.queue(link);
     }
     transport.declare(&topology).await.expect("declared");
@@ -111,7 +114,8 @@ async fn restores_other_resources_when_one_cannot_be_restored() {
     let mut mine = first.consumer("mine", ConsumerOptions::default()).await.expect("opened");
 
     first.lose_connection();
-    let changed = Topology::new().queue(shared.with_max_length(7));
+    let changed =
+        Topology::new().queue(shared.with_max_length(7).with_overflow(Overflow::DropHead));
     second.remove(&changed).await.expect("removed");
     second.declare(&changed).await.expect("redeclared");
     first.restore_connection();

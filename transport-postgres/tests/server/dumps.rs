@@ -1,6 +1,6 @@
 //! Each kind of dump either works, or is refused with its cause and the remedy.
 
-use postrider_core::{ErrorKind, Queue, Transport};
+use postrider_core::{ErrorKind, Overflow, Queue, Transport};
 use postrider_transport_postgres::Postgres;
 use tokio::process::Command;
 
@@ -9,7 +9,9 @@ use crate::support::{Database, PATIENCE, consume, next};
 /// One message is held by a session that has crashed, and one waits.
 async fn original() -> Database {
     let database = Database::create().await;
-    let transport = database.transport_with(Queue::durable("q").with_max_length(2)).await;
+    let transport = database
+        .transport_with(Queue::durable("q").with_max_length(2).with_overflow(Overflow::DropHead))
+        .await;
     transport.close(PATIENCE).await.unwrap();
     database
         .execute(

@@ -32,8 +32,11 @@ async fn the_usage_follows_every_change_of_a_queue() {
     let queues = [
         rejecting("keeping", 9).with_dead_letter(to("full")).with_at_least_once_dead_letters(),
         rejecting("full", 3),
-        Queue::durable("dropping").with_max_length(6).with_dead_letter(to("short")),
-        Queue::classic("short").with_max_length_bytes(40),
+        Queue::durable("dropping")
+            .with_max_length(6)
+            .with_overflow(Overflow::DropHead)
+            .with_dead_letter(to("short")),
+        Queue::classic("short").with_max_length_bytes(40).with_overflow(Overflow::DropHead),
         Queue::durable("unlimited").with_dead_letter(to("full")),
     ];
     let transport = database.transport_with(queues[0].clone().with_delivery_limit(1)).await;
@@ -136,7 +139,10 @@ async fn the_counts_of_a_long_queue_cost_no_more() {
 #[tokio::test]
 async fn serializable_publishers_do_not_fail_each_other() {
     const PUBLISH: &str = "select postrider_broker.publish('1', 'q')";
-    for queue in [Queue::durable("q"), Queue::durable("q").with_max_length(10)] {
+    for queue in [
+        Queue::durable("q"),
+        Queue::durable("q").with_max_length(10).with_overflow(Overflow::DropHead),
+    ] {
         let database = Database::create().await;
         let _transport = database.transport_with(queue).await;
         let users = [connect(&database.url).await, connect(&database.url).await];
@@ -185,7 +191,9 @@ async fn each_publish_of_a_long_transaction_costs_the_same() {
 #[tokio::test]
 async fn a_head_is_dropped_outside_the_transaction_of_the_user() {
     let database = Database::create().await;
-    let transport = database.transport_with(Queue::durable("q").with_max_length(1)).await;
+    let transport = database
+        .transport_with(Queue::durable("q").with_max_length(1).with_overflow(Overflow::DropHead))
+        .await;
     send(&transport, "q", ["1"]).await;
     let user = connect(&database.url).await;
     user.batch_execute("begin isolation level repeatable read; select 1").await.unwrap();
@@ -226,15 +234,22 @@ async fn take(database: &Database, reason: &str, wanted: u32) -> Vec<String> {
 
 #[tokio::test]
 async fn a_new_consumer_does_not_get_the_surplus() {
-    let database = with_consumer(Queue::durable("q").with_max_length(1), 5, 10).await;
+    let database = with_consumer(
+        Queue::durable("q").with_max_length(1).with_overflow(Overflow::DropHead),
+        5,
+        10,
+    )
+    .await;
     assert_eq!(take(&database, "null::text", 10).await, ["5"]);
     database.delete().await;
 }
 
 #[tokio::test]
 async fn a_released_message_stays_if_its_consumer_has_room() {
-    let queue =
-        Queue::durable("q").with_max_length(2).with_dead_letter(DeadLetter::to("amq.topic"));
+    let queue = Queue::durable("q")
+        .with_max_length(2)
+        .with_overflow(Overflow::DropHead)
+        .with_dead_letter(DeadLetter::to("amq.topic"));
     let database = with_consumer(queue, 2, 2).await;
     assert_eq!(take(&database, "null::text", 2).await, ["1", "2"]);
     database
@@ -246,7 +261,10 @@ async fn a_released_message_stays_if_its_consumer_has_room() {
 
 #[tokio::test]
 async fn dead_letters_that_come_back_do_not_push_out_a_claim() {
-    let queue = Queue::durable("q").with_max_length(600).with_dead_letter(DeadLetter::to(""));
+    let queue = Queue::durable("q")
+        .with_max_length(600)
+        .with_overflow(Overflow::DropHead)
+        .with_dead_letter(DeadLetter::to(""));
     let database = with_consumer(queue, 450, 450).await;
     assert_eq!(take(&database, "null::text", 450).await.len(), 450);
     // One more has expired than a claim removes beforehand.

@@ -125,7 +125,7 @@ async fn errors_name_their_cause() {
 #[tokio::test]
 async fn an_open_transaction_delays_nobody_and_leaves_no_rows_in_a_deleted_queue() {
     let database = Database::create().await;
-    let queue = Queue::durable("q").with_max_length(100);
+    let queue = Queue::durable("q").with_max_length(100).with_overflow(Overflow::DropHead);
     let transport = database.transport_with(queue.clone()).await;
     let user = connect(&database.url).await;
     user.batch_execute("begin; select postrider_broker.publish('1', 'q')").await.unwrap();

@@ -26,8 +26,10 @@ async fn strand_dead_letter(post: &Postrider) {
 async fn names_all_obstacles_first_and_moves_when_they_are_gone() {
     let server = Server::start("max_payload: 65536").await;
     let (_folder, file) = file();
-    let dropping =
-        Queue::classic("dropping").with_max_length(9).with_dead_letter(DeadLetter::to(""));
+    let dropping = Queue::classic("dropping")
+        .with_max_length(9)
+        .with_overflow(Overflow::DropHead)
+        .with_dead_letter(DeadLetter::to(""));
     on_file(&file, async |old| {
         let transport = &**old.transport();
         add_numbers(old, 0..3, Duration::ZERO).await;
@@ -50,7 +52,7 @@ async fn names_all_obstacles_first_and_moves_when_they_are_gone() {
     in_new_database(async |url| {
         let broker = server.url();
         let new = postrider::connect(&broker).await.unwrap();
-        let small = Queue::classic("numbers").with_max_length(2);
+        let small = Queue::classic("numbers").with_max_length(2).with_overflow(Overflow::DropHead);
         declare(&*new, small.clone()).await;
         let command = ["move", &file, "--store", url, "--broker", &broker];
         let obstacles = [

@@ -100,6 +100,8 @@ pub(crate) struct MarkKeys {
     pub(crate) step: Option<String>,
     /// Whether an undo will read the mark. A step that succeeds without a commit then needs a mark too.
     pub(crate) is_asked: bool,
+    /// When the step has begun. It dates what the function sends, equally in each attempt.
+    pub(crate) started_at: DateTime<Utc>,
 }
 
 impl Engine {
@@ -253,12 +255,14 @@ impl Engine {
                 own: step_commits.then(|| self.info.idempotency_key(effect)),
                 step: None,
                 is_asked: self.step(step).request.has_undo(),
+                started_at: self.step(step).started_at,
             },
             Effect::Undo(_) => MarkKeys {
                 own: undo_commits.then(|| format!("{}/undo", self.info.call_key(step))),
                 step: (step_commits && !self.step(step).has_succeeded)
                     .then(|| self.info.call_key(step)),
                 is_asked: false,
+                started_at: self.step(step).started_at,
             },
         })
     }

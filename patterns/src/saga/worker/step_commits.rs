@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
 use postrider_core::{ErrorKind, Escaped, Result};
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,10 @@ use uuid::Uuid;
 
 use crate::{
     background::{Conflicts, stalls::handler_timeout},
-    consumer::Context,
+    consumer::{Context, FailedRequests},
     error::{ErrorClass, HandlerError},
     idempotency::Joins,
+    message::derived_id,
     saga::{
         client::{SagaClient, within_step},
         engine::MarkKeys,
@@ -144,6 +146,7 @@ pub(super) struct Commits {
     own: Option<Mark>,
     step: Option<Mark>,
     is_asked: bool,
+    started_at: DateTime<Utc>,
     cause: Context,
     metadata: Option<Arc<Value>>,
 }
@@ -162,6 +165,7 @@ impl Commits {
             own: keys.own.map(mark),
             step: keys.step.map(mark),
             is_asked: keys.is_asked,
+            started_at: keys.started_at,
             cause,
             metadata,
         }
@@ -187,11 +191,14 @@ impl Commits {
         }
         let mut conflicts = Conflicts::new();
         let mut last_conflict = None;
+        let (client, key) = (&mark.client, derived_id([mark.key.as_bytes()]));
+        let (store, tenant) = (Some(Arc::clone(&client.store)), client.tenant.clone());
+        let earlier_runs = Arc::new(FailedRequests::new(store, tenant, client.env(), RETENTION));
         loop {
             let (is_prepared, has_joined, has_conflict) = Default::default();
             let run = Arc::new(Run {
                 mark: mark.clone(),
-                cause: self.cause.clone(),
+                cause: self.cause.of_step(key, self.started_at, &earlier_runs),
                 metadata: self.metadata.clone(),
                 is_prepared,
                 has_joined,
@@ -202,6 +209,9 @@ impl Commits {
             let joins = Joins::default();
             let (outcome, commits) = Joins::run(Some(&joins), running).await;
             let is_prepared = run.is_prepared.load(Relaxed);
+            if let Some(progress) = run.cause.end_sends(outcome.as_ref().err()) {
+                earlier_runs.write(key, progress).await?;
+            }
 
             if (is_prepared || outcome.is_err())
                 && let Some(committed) = mark.read().await?

@@ -3,7 +3,9 @@
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Address, Binding, Envelope, Exchange, Message, Queue, Topology, Transport};
+use postrider_core::{
+    Address, Binding, Envelope, Exchange, Message, Overflow, Queue, Topology, Transport,
+};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -131,7 +133,8 @@ impl Link {
             .without_delivery_limit()
             .with_message_ttl(RETENTION)
             .with_max_length(MAX_ENTRIES.into())
-            .with_max_length_bytes(MAX_QUEUE_BYTES);
+            .with_max_length_bytes(MAX_QUEUE_BYTES)
+            .with_overflow(Overflow::DropHead);
         Topology::new()
             .exchange(Exchange::direct(exchange.clone()))
             .queue(catalogue)

@@ -49,9 +49,12 @@ fn classic_binding(world: &World) -> Topology {
 
 /// Retains version 7 without a replicated queue.
 async fn retain_in_classic_queue(world: &World, transport: &dyn Transport) {
-    let topology = Topology::new()
-        .exchange(Exchange::direct(world.naming().config_exchange()))
-        .queue(Queue::classic(retained_queue(world)).with_max_length(1));
+    let topology =
+        Topology::new().exchange(Exchange::direct(world.naming().config_exchange())).queue(
+            Queue::classic(retained_queue(world))
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead),
+        );
     transport.declare(&topology.and(classic_binding(world))).await.unwrap();
     broadcast(world, transport, KEY, value_message(7, r#"{"discount":70}"#)).await;
 }

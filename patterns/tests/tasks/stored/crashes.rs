@@ -118,7 +118,8 @@ async fn completed_submission_is_not_repeated(world: &World) {
 
 async fn refused_task_leaves_no_record(world: &World) {
     let setup = Setup::new(world).await;
-    let small = Queue::classic(world.job_queue()).with_max_length(2);
+    let small =
+        Queue::classic(world.job_queue()).with_max_length(2).with_overflow(Overflow::DropHead);
     declare_queue(&*setup.transport, small.with_overflow(Overflow::RejectPublish)).await;
     setup.queue.submit_all_with(&jobs(0..5), stored()).await.unwrap_err();
     sleep(HOUR).await;

@@ -31,7 +31,12 @@ fn topology() -> Topology {
         .queue(limited)
         .queue(rejecting)
         .queue(Queue::durable("returning"))
-        .queue(Queue::classic("latest").with_max_length(1).auto_delete())
+        .queue(
+            Queue::classic("latest")
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead)
+                .auto_delete(),
+        )
         .queue(Queue::durable("orders.ü"))
         // The name of its stream ends with a hash.
         .queue(Queue::durable("long".repeat(38)))

@@ -32,7 +32,13 @@ fn topology() -> Topology {
         .queue(rejecting)
         .queue(Queue::durable("returning"))
         .queue(Queue::durable("held"))
-        .queue(Queue::classic("latest").with_max_length(1).with_max_priority(3).auto_delete())
+        .queue(
+            Queue::classic("latest")
+                .with_max_length(1)
+                .with_overflow(Overflow::DropHead)
+                .with_max_priority(3)
+                .auto_delete(),
+        )
         .queue(Queue::durable("orders.ü"))
         .bind(Binding::queue("unrouted", "latest", ""))
         .bind(Binding::exchange("shop.orders", "by country", "order.*"))
