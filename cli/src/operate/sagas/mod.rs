@@ -240,6 +240,7 @@ fn facts(info: &SagaInfo, restarted_as: Option<&str>) -> String {
         ["name".to_owned(), info.name.clone()],
         ["status".to_owned(), name(info.status)],
         ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
+        ["conversation".to_owned(), info.conversation_id()],
     ];
     facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
     facts.extend(info.restart_of().map(|id| ["restart of".to_owned(), id.to_owned()]));
@@ -277,7 +278,7 @@ fn to_json(info: &SagaInfo) -> Value {
         "failing": info.failing.as_ref().map(attempts_json),
         "result": result,
         "error": error,
-        "parent": info.parent_id(),
+        "parent": info.parent_id(), "conversation_id": info.conversation_id(),
         "earlier_runs": info.earlier_runs,
         "own_status": info.own_status,
         "unread_signals": info.unread_signals().map(|(name, value)| json!({ "name": name, "value": value })).collect::<Vec<_>>(),

@@ -16,8 +16,8 @@ use crate::{
     saga::{
         engine::Withdrawn,
         format::{
-            Call, Cause, JournalEntry, Receipt, Recipient, SagaInfo, SagaStatus, SentSignal,
-            SignalMessage, StepAddress, StepSignal, read_journal,
+            Call, Cause, Conversation, JournalEntry, Receipt, Recipient, SagaInfo, SagaStatus,
+            SentSignal, SignalMessage, StepAddress, StepSignal, read_journal,
         },
     },
     store::{Changes, Expected, kinds::SAGA_RECEIPT},
@@ -46,9 +46,13 @@ impl SagaClient {
         call: &Call,
         key: &str,
         undoable: Option<&StepAddress>,
+        conversation_id: &str,
     ) -> Result<()> {
         let step = undoable.cloned().map_or(StepSignal::Plain, StepSignal::Undoable);
-        let message = self.step_message(call, key, step)?;
+        let mut message = self.step_message(call, key, step)?;
+        if message.start.is_some() {
+            message.conversation = Conversation::with_id(conversation_id.to_owned());
+        }
         self.deliver_signals(&message.saga, Some(&message)).await.map(drop)
     }
 

@@ -28,6 +28,11 @@ impl Conversation {
         Self { id, metadata: metadata.map(Arc::unwrap_or_clone) }
     }
 
+    /// For a saga that the signal of another one starts. It gets no metadata, because it may serve others too.
+    pub(crate) const fn with_id(id: String) -> Self {
+        Self { id: Some(id), metadata: None }
+    }
+
     pub(crate) fn is_new(&self) -> bool {
         *self == Self::default()
     }

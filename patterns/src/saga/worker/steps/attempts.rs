@@ -175,8 +175,12 @@ impl Attempts {
         let kept = |result| storable(result, LEVELS_IN_JOURNAL).map_err(Failure::sent);
         match work {
             Work::Signal(call, step) => {
-                let sending =
-                    self.runner.sagas.send_step_signal(call, &self.policy.key, step.as_ref());
+                let sending = self.runner.sagas.send_step_signal(
+                    call,
+                    &self.policy.key,
+                    step.as_ref(),
+                    &self.conversation_id,
+                );
                 signalled(Box::pin(sending).await)
             }
             Work::UndoSignal(signal) => {
