@@ -371,12 +371,12 @@ async fn announce(mailer: State<Mailer>, Order(order): Order, context: Context) 
 }
 
 #[test]
-fn a_saga_can_be_cancelled_after_it_has_published_last() {
+fn a_saga_that_publishes_last_announces_only_its_success() {
     async fn run(saga: Saga, order: Order) -> Handled {
         saga.sleep(PAUSE).await;
         saga.publish(&order).await
     }
-    fails_with("the events are not those", async |site| {
+    holds(&[IN_TIME, TOO_LATE], async |site| {
         announces_completed_sagas(&site, |shop, _| shop.saga_fn(run).event(announce)).await;
     });
 }

@@ -17,7 +17,7 @@ const KILL: &str = "a kill between an effect and its record";
 
 const TRIPS: u32 = 10;
 
-/// Each mistake must be found within so many seeds, which take less than 30 seconds in a debug build.
+/// So many of each 50 seeds aim their kills. Each mistake must be found by the first two such groups.
 const MAX_SEEDS: u64 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -147,7 +147,7 @@ async fn scenario(site: Site, mistake: Option<Mistake>) {
 }
 
 #[test]
-fn the_first_seeds_find_each_mistake() {
+fn the_aimed_seeds_find_each_mistake() {
     for (mistake, effect) in [
         (Mistake::StepIgnoresItsKey, "booking"),
         (Mistake::UndoIgnoresItsKey, "refund"),
@@ -160,8 +160,11 @@ fn the_first_seeds_find_each_mistake() {
                 .seeds(seed..seed + 1)
                 .failures(async |site| scenario(site, Some(mistake)).await)
         };
-        let (seed, why) =
-            (0..MAX_SEEDS).flat_map(run).next().unwrap_or_else(|| panic!("{mistake:?} passes"));
+        let (seed, why) = (0..MAX_SEEDS)
+            .chain(50..50 + MAX_SEEDS)
+            .flat_map(run)
+            .next()
+            .unwrap_or_else(|| panic!("{mistake:?} passes"));
         println!("seed {seed} finds {mistake:?}");
         assert!(why.starts_with(&format!("the {effect} of")), "{mistake:?}: {why}");
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use postrider::{
-    Aggregate, Entity, ErrorClass,
+    Aggregate, Entity, ErrorClass, RpcServer,
     prelude::*,
     reexports::chrono::{DateTime, Utc},
     saga::SagaStatus,
@@ -185,9 +185,23 @@ async fn scenario(site: Site) {
         transfers.push((number, transfer, is_cancelled));
     }
     site.settle().await;
-    sleep(300 * SECOND).await;
-
+    // Only the absent service can tell whether a call has reached it before a kill. A stuck saga asks it again within 10 minutes.
+    sleep(60 * SECOND).await;
     let post = observer(&site);
+    let vault = RpcServer::new("vault").idempotent_with(site.store());
+    let refuse = async |_: Booking, _: Context| {
+        Err::<(), _>(HandlerError::rejected("CLOSED", "the vault is closed"))
+    };
+    let _vault = vault.method_named("book", refuse).start(post.transport()).await.unwrap();
+    for _ in 0..70 {
+        let counts = post.saga_client().unwrap().counts().await.unwrap();
+        if counts.running + counts.compensating + counts.stuck == 0 {
+            break;
+        }
+        sleep(10 * SECOND).await;
+    }
+    site.settle().await;
+
     let mut expected = BTreeMap::from(ACCOUNTS.map(|account| (account.to_owned(), 0)));
     for (number, Transfer(bookings), is_cancelled) in transfers {
         let found = post.saga_client().unwrap().status(&number.to_string()).await.unwrap();

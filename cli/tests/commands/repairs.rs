@@ -34,7 +34,9 @@ impl World {
 
     async fn serve(&self) -> RunningService {
         let double = async |Double(number): Double| {
-            number.checked_mul(2).ok_or(HandlerError::invalid("too large"))
+            number
+                .checked_mul(2)
+                .ok_or(HandlerError::unsupported("too large").with_code("NOT_CONFIGURED"))
         };
         let order = async |saga: Saga, Order(number): Order| match number {
             FAILS_AFTER_PIVOT => Ok(saga.pivot().task(&Double(number)).await),
@@ -135,7 +137,7 @@ async fn held_sagas_are_paused_answered_restarted_and_deleted() {
     let suggests = |command| status.contains(&format!("postrider sagas {command}"));
     assert!(suggests("show a") && suggests("show b") && !suggests("retry"), "{status}");
     assert_eq!(output(&world.words("sagas retry a")).status.code(), Some(1));
-    let answer = "sagas answer --status held --step double --code INVALID --result 5 --yes";
+    let answer = "sagas answer --status held --step double --code NOT_CONFIGURED --result 5 --yes";
     assert_eq!(world.run(answer), "1 of 1 changed\n");
     world.reaches("a", SagaStatus::Completed).await;
     assert_eq!(world.run("sagas resume --all --yes"), "1 of 1 changed\n");
@@ -154,7 +156,7 @@ async fn held_sagas_are_paused_answered_restarted_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pause_counts_what_goes_on_or_includes_the_children() {
+async fn a_pause_includes_the_children_and_counts_what_goes_on() {
     #[derive(Serialize, Deserialize, Saga)]
     #[saga("nest", output = u32)]
     struct Nest(u32);
@@ -169,19 +171,13 @@ async fn a_pause_counts_what_goes_on_or_includes_the_children() {
     eventually_async(async || world.run("tasks list"), |it| it.contains("queued")).await;
 
     let tasks = "tasks that go on: 1; only a pause of their workers stops them\n";
-    let children =
-        "children that go on: 2; repeat the command with --with-children to pause them\n";
-    assert_eq!(world.run("sagas pause a"), format!("paused a\n{children}{tasks}"));
-    assert!(!world.run("sagas show a").contains("CHILD"));
-    let all = world.run("sagas pause --id a --first 1 --with-children --yes");
-    assert_eq!(all, format!("1 of 1 changed, with 2 children\n{tasks}"));
+    assert_eq!(world.run("sagas pause a"), format!("paused a\n{tasks}"));
     let shown: Value = serde_json::from_str(&world.run("sagas show a --json")).unwrap();
     assert_eq!(shown["troubled_children"][1]["id"], "a--");
     assert!(world.run("sagas show a").contains("CHILD"));
 
-    assert!(world.run("sagas resume a").contains("children that stay paused: 2"));
     let _worker = world.serve().await;
-    assert!(world.run("sagas resume a --with-children").ends_with("children changed: 2\n"));
+    world.run("sagas resume a");
     assert_eq!(world.post.saga::<Nest>("a").result().await.unwrap(), 2);
 }
 

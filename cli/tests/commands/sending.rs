@@ -127,9 +127,9 @@ async fn typed_handlers_and_tail_receive_events_and_tasks() {
         sender.send((context.message_id().unwrap().to_owned() + "\n", order.total)).unwrap();
         async { Ok(()) }
     };
-    let _worker = Worker::new("ship").on(handler.clone()).start(&world.transport).await.unwrap();
+    let worker = Worker::new("ship").on(handler.clone()).start(&world.transport).await.unwrap();
     let bus = EventBus::new(&world.transport).await.unwrap();
-    let _subscriber = bus
+    let subscriber = bus
         .subscribe(Subscription::durable("shop", "orders").unordered().on(handler))
         .await
         .unwrap();
@@ -151,6 +151,8 @@ async fn typed_handlers_and_tail_receive_events_and_tasks() {
     let line: Value = serde_json::from_slice(&tail.wait_with_output().unwrap().stdout).unwrap();
     assert_eq!((&line["type"], &line["key"]), (&json!("order.created"), &json!("7")));
     assert_eq!(line["body"]["data"]["lines"], json!({"1": "cd"}));
+    // RabbitMQ can close the connection of a consumer whose queue is deleted.
+    tokio::join!(worker.stop(Duration::from_secs(5)), subscriber.stop(Duration::from_secs(5)));
     world.remove(&["ship", "shop.orders"], &["event_bus", "ship.control"]).await;
 }
 

@@ -140,7 +140,7 @@ async fn start_orders(post: &Postrider, site: &Site, ids: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_pause_counts_what_goes_on_and_can_include_the_children() {
+async fn a_pause_includes_the_children_and_counts_what_goes_on() {
     let (post, site) = start().await;
     let _service = post.service("shop").saga_fn(order).saga_fn(shipment).start().await.unwrap();
     start_orders(&post, &site, &["a", "b"]).await;
@@ -149,43 +149,39 @@ async fn a_pause_counts_what_goes_on_and_can_include_the_children() {
     question.assert_has("Status unfinished Function order IDs a b");
     question.assert_has("Undo 2 sagas Back");
 
-    for (repair, children, text, tabs) in [
-        ("pause", "", "does not stop 2 children and 2 tasks", "Stuck 2 Held 0 Paused 2"),
-        ("pause", "yes", "Also pause the 2 children", "Stuck 4 Held 0 Paused 4"),
-        ("resume", "yes", "Also resume the paused children", "Stuck 0 Held 0 Paused 0"),
+    for (repair, text, tabs) in [
+        ("pause", "does not stop 2 tasks", "Stuck 4 Held 0 Paused 4"),
+        ("resume", "with their children", "Stuck 0 Held 0 Paused 0"),
     ] {
         let question = site.post(path, &[("repair", repair)]).await;
         question.assert_has(text);
-        assert_eq!(answer(&site, path, &question, children).await.status, 200);
+        assert_eq!(answer(&site, path, &question, "").await.status, 200);
         site.wait_for("/sagas", tabs).await;
     }
 }
 
 #[tokio::test]
-async fn the_pause_of_one_saga_asks_about_its_children_only_from_its_page() {
+async fn the_pause_and_the_cancellation_of_one_saga_reach_its_child() {
     let (post, site) = start().await;
     let _service = post.service("shop").saga_fn(order).saga_fn(shipment).start().await.unwrap();
     start_orders(&post, &site, &["a"]).await;
     let done = site.post("/sagas/pause?id=a", &[]).await;
-    done.assert_has("Paused saga a. The pause does not stop 1 child and 1 task.");
-    site.post("/sagas/resume?id=a", &[("ask", "yes")]).await.assert_has("the end of the pause");
-
-    let fields = [("ask", "yes"), ("children", "yes")];
-    let done = site.confirm("/sagas/pause?id=a", &fields).await;
-    done.assert_has("Also paused 1 child. The pause does not stop 1 task.");
+    done.assert_has("Paused saga a. The pause does not stop 1 task.");
     done.assert_has("(shipment) is paused by an operator");
-    site.confirm("/sagas/resume?id=a", &fields).await.assert_has("Also resumed 1 child.");
+    site.post("/sagas/resume?id=a", &[]).await.assert_has("the end of the pause");
     site.wait_for("/sagas", "Paused 0").await;
 
-    site.confirm("/sagas/pause?id=a", &fields).await;
-    site.confirm("/sagas/cancel?id=a", &fields).await.assert_has("Also cancelled 1 child.");
+    site.post("/sagas/pause?id=a", &[]).await;
+    site.confirm("/sagas/cancel?id=a", &[("ask", "yes"), ("children", "yes")]).await;
     site.wait_for("/sagas", "Compensated 2").await;
 }
 
 #[tokio::test]
 async fn the_page_of_a_saga_names_its_held_child() {
     let (post, site) = start().await;
-    let refuse = async |_: Remind| Err::<(), _>(HandlerError::invalid("<b>no address"));
+    let refuse = async |_: Remind| {
+        Err::<(), _>(HandlerError::unsupported("<b>no address").with_code("NOT_CONFIGURED"))
+    };
     let service = post.service("shop").saga_fn(order).saga_fn(shipment).task(refuse);
     let _service = service.sagas(|sagas| sagas.hold_failures(HOUR)).start().await.unwrap();
     start_orders(&post, &site, &["a"]).await;

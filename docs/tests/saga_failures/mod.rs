@@ -249,13 +249,13 @@ impl Scene {
 
         let client = post.saga_client().unwrap();
         let info = async || client.status(ID).await.unwrap().unwrap();
+        let is_any_stuck = async || client.counts().await.unwrap().stuck > 0;
         for _ in 0..failure.minutes() * 12 {
             sleep(MINUTE / 12).await;
             if failure.way == Way::Absent && TRIAL.with_borrow(|it| it.has_struck) {
                 service = None;
             }
-            let status = info().await.status;
-            if status.is_final() || status == SagaStatus::Stuck && !failure.outlasts_hold {
+            if info().await.status.is_final() || is_any_stuck().await && !failure.outlasts_hold {
                 break;
             }
         }
@@ -270,7 +270,7 @@ impl Scene {
         for _ in 0..120 {
             match info().await.status {
                 status if status.is_final() => return status == SagaStatus::Completed,
-                SagaStatus::Stuck => {
+                _ if is_any_stuck().await => {
                     if let Some(queue) = self.task_queue {
                         let letters = DeadLetters::of(post.transport(), queue);
                         let all = DeadLetterFilter::all();
@@ -279,7 +279,7 @@ impl Scene {
                             0
                         );
                     }
-                    // It is refused while the saga waits for a task.
+                    // It is refused while the saga waits for a task or a child.
                     _ = client.retry(ID).await;
                 }
                 _ => {}

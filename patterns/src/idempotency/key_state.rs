@@ -254,9 +254,9 @@ mod tests {
         for (mut state, expected) in [
             (None, Withdrawal::Unhandled),
             (released(false), Withdrawal::Unhandled),
-            (released(true), Withdrawal::Handled),
+            (released(true), Withdrawal::Failed),
             (completed(Headers::new()), Withdrawal::Handled),
-            (completed(error("NOT_FOUND")), Withdrawal::Handled),
+            (completed(error("NOT_FOUND")), Withdrawal::Failed),
         ] {
             for _ in 0..2 {
                 assert_eq!(KeyState::withdraw(&mut state, NOW), expected);
@@ -282,7 +282,7 @@ mod tests {
         KeyState::claim(&mut reclaimed, &claim(2), LEASE, after);
         KeyState::release(&mut reclaimed, &claim(2), false, after);
         for mut state in [state, reclaimed] {
-            assert_eq!(KeyState::withdraw(&mut state, after), Withdrawal::Handled);
+            assert_eq!(KeyState::withdraw(&mut state, after), Withdrawal::Failed);
         }
     }
 
@@ -307,7 +307,9 @@ mod tests {
         ];
         for (end, expected) in ends {
             // In the second case, a handler of another kind has failed first.
-            for (mut state, expected) in [(None, expected), (released(true), Withdrawal::Handled)] {
+            let after_other =
+                if expected == Withdrawal::Handled { expected } else { Withdrawal::Failed };
+            for (mut state, expected) in [(None, expected), (released(true), after_other)] {
                 KeyState::claim(&mut state, &atomic(2), LEASE, NOW);
                 end(&mut state);
                 assert_eq!(KeyState::withdraw(&mut state, NOW + LEASE), expected);

@@ -243,7 +243,7 @@ mod tests {
         let text = queue(&requests.with_dead_letter(dead_letter_route(&Naming::default(), "q")));
         for fact in [
             "q: classic, messages expire after 60s, deleted when unused for 60s, maximum messages 9",
-            "maximum bytes 8, highest priority 7, drop-head",
+            "maximum bytes 8, highest priority 7, reject-publish",
             "dead letters to exchange 'dead_letter_exchange' with key 'dead_letter_q'",
         ] {
             assert!(text.contains(fact), "{text}");

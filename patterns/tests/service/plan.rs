@@ -133,7 +133,7 @@ worker job
   timeout      10s
   retries      3 at once, 5 after 1s × 2 up to 300s, spread; then dead-lettered
   queue        dead_letter_job: quorum, no delivery limit, maximum bytes 1073741824, reject-publish
-  queue        job: quorum, delivery limit 20, dead letters to exchange 'dead_letter_exchange' with key 'dead_letter_job'
+  queue        job: quorum, dead-letters at least once, delivery limit 20, dead letters to exchange 'dead_letter_exchange' with key 'dead_letter_job'
   queue        job.control.{id}: classic, transient, exclusive, deleted with its consumer, maximum messages 10000, drop-head
   exchange     dead_letter_exchange: direct
   exchange     job.control: fanout
@@ -146,7 +146,7 @@ subscription mail.welcome
   timeout      none
   retries      0 at once; then dead-lettered
   queue        dead_letter_mail.welcome: quorum, no delivery limit, maximum bytes 1073741824, reject-publish
-  queue        mail.welcome: quorum, delivery limit 20, dead letters to exchange 'dead_letter_exchange' with key 'dead_letter_mail.welcome'
+  queue        mail.welcome: quorum, dead-letters at least once, delivery limit 20, dead letters to exchange 'dead_letter_exchange' with key 'dead_letter_mail.welcome'
   exchange     dead_letter_exchange: direct
   exchange     event_bus: topic
   binding      dead_letter_exchange -> queue dead_letter_mail.welcome by dead_letter_mail.welcome

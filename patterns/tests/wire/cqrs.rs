@@ -33,7 +33,8 @@ fn assert_properties(request: &Message) {
     assert!(request.reply_to.as_ref().unwrap().starts_with("reply_client_"));
     assert_eq!(request.message_type.as_deref(), Some("name_user"));
     assert_eq!(request.ttl, Some(30 * SECOND));
-    assert!(!request.durable && request.correlation_id.is_some() && request.headers.is_empty());
+    assert!(!request.durable && request.correlation_id.is_some());
+    assert!(request.headers.iter().all(|(name, _)| name == "postrider-fingerprint"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -196,7 +196,8 @@ async fn idempotency_key_and_broadcast() {
     };
     assert_eq!(text(&request, "postrider-idempotency-key"), Some("order-7"));
     assert_eq!(text(&request, "postrider-caller"), Some("till"));
-    assert_eq!(request.headers.len(), 2);
+    assert!(text(&request, "postrider-fingerprint").is_some());
+    assert_eq!(request.headers.len(), 3);
 
     let _consumer = transport.consumer("rpc_math", Default::default()).await.unwrap();
     let count = Count { to: 3 };

@@ -12,7 +12,7 @@ use crate::support::{Database, connect, consume, next, pass, send};
 async fn deleting_queues_during_traffic_rejects_nothing_and_leaves_no_rows() {
     let database = Database::create().await;
     let dead_to = |name: &'static str, other: &'static str| {
-        let queue = Queue::classic(name).with_max_length(20);
+        let queue = Queue::classic(name).with_max_length(20).with_overflow(Overflow::DropHead);
         queue.with_dead_letter(DeadLetter::to("").with_routing_key(other))
     };
     let both = Topology::new().queue(dead_to("a", "b")).queue(dead_to("b", "a"));

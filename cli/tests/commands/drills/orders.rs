@@ -38,7 +38,7 @@ async fn ship(saga: Saga, Ship(order): Ship) -> Result<(), HandlerError> {
 
 async fn print_label(PrintLabel(order): PrintLabel) -> Result<(), HandlerError> {
     Err(match order {
-        1 => HandlerError::invalid("the street is missing"),
+        1 => HandlerError::unsupported("the street is missing").with_code("NOT_CONFIGURED"),
         _ => HandlerError::transient("the printer is off").with_retry_after(HOUR),
     })
 }

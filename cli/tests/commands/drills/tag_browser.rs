@@ -156,21 +156,16 @@ async fn orders_with_children() {
     browser.follow_link_from_a_chat("sagas?name=sell").await;
     browser.choose("Pause all matches").await;
     browser.click("Count and confirm").await;
-    browser
-        .shows_page("pause-sagas", &["Pause 3 sagas?", "does not stop 3 children", "order-3"])
-        .await;
-    browser.click_at("//label[contains(., 'Also pause the 3 children')]").await;
+    browser.shows_page("pause-sagas", &["Pause 3 sagas?", "also in children", "order-3"]).await;
     browser.confirm().await;
-    browser.shows(&["with children"]).await;
+    browser.shows(&["3 changed"]).await;
     browser.follow_link_from_a_chat("sagas?status=paused").await;
     browser.shows_page("paused-sagas", &["Held 0", "Paused 6"]).await;
 
     browser.follow_link_from_a_chat("sagas/show?id=order-2").await;
     browser.shows_page("paused-saga", &["The saga is paused", "(ship) is paused"]).await;
     browser.click("Resume").await;
-    browser.shows_page("resume-saga", &["Resume saga order-2?"]).await;
-    browser.click_at("//label[contains(., 'Also resume')]").await;
-    browser.confirm().await;
+
     browser.shows_no("is paused", &["Timeline"]).await;
 
     browser.follow_link_from_a_chat("sagas?id=order-2&name=sell").await;

@@ -257,6 +257,14 @@ async fn start_service(post: &Postrider) -> RunningService {
         })
         .await;
     }
+    sagas.start_saga("order", "order-10", &10).await.unwrap();
+    for signal in ["paid", "approved"] {
+        sagas.signal("order-10", signal, &()).await.unwrap();
+    }
+    until("a saga has ended with an unread signal", async || {
+        sagas.status("order-10").await.unwrap().unwrap().status.is_final()
+    })
+    .await;
     let submit = async |id: &str| {
         post.submit_with(
             &Resize(json!({"photo": 7})),

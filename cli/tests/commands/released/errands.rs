@@ -28,7 +28,8 @@ async fn errands(saga: Saga, Errands(run): Errands) -> Result<(), HandlerError> 
         saga.set_status(&"busy");
         let own_fault = || Error::new(ErrorKind::Invalid, "decode", "the list is damaged").into();
         let plan = saga.run("plan", async move |_| Err::<(), _>(own_fault()));
-        let _failed = plan.undo_run(async |_| Ok(())).retries(0).await;
+        let _failed =
+            plan.undo_run(async |_| Ok(())).retries(0).hold_failures(Duration::ZERO).await;
         saga.publish(&Errand).await?;
         let signal = saga.signal_saga::<Errand>("other", &Errand).or_start_again(&Errand);
         signal.undo_signal(&Errand).await?;

@@ -77,7 +77,7 @@ async fn test() -> anyhow::Result<()> {
     let ship = async |saga: Saga, Order { number }: Order| saga.publish(&Shipped { number }).await;
     let refuse = async |_: BadRecord| Err::<(), _>(HandlerError::invalid("it is no order"));
     let shop = post.service("shop").state(producer).saga_fn(ship).task(refuse).event(produce);
-let shop = shop.subscription("events", |it| it.unordered());
+    let shop = shop.subscription("events", |it| it.unordered());
     let report = shop.run_until_idle().await?;
     assert_eq!((report.handled, report.failures.len()), (ORDERS, 1), "{report:?}");
     assert_eq!(tasks(TaskQuery::default().with_status(StoredStatus::Failed)).await, 1);

@@ -49,5 +49,5 @@ pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// An error with a retry delay that outlasts the test.
 pub fn bug() -> HandlerError {
-    HandlerError::invalid("the deploy is bad").with_code("BUG").with_retry_after(DAY)
+    HandlerError::unsupported("the deploy is bad").with_code("NOT_CONFIGURED").with_retry_after(DAY)
 }

@@ -70,7 +70,7 @@ pub(crate) async fn resume(store: &Arc<dyn Store>, env: &Env) {
     for (name, status, withdrawal) in [
         ("claimed", ClaimStatus::InProgress, Withdrawal::InProgress),
         ("completed", ClaimStatus::Completed(None), Withdrawal::Handled),
-        ("failed", ClaimStatus::Claimed, Withdrawal::Handled),
+        ("failed", ClaimStatus::Claimed, Withdrawal::Failed),
         ("undone", ClaimStatus::Withdrawn, Withdrawal::Handled),
         ("withdrawn", ClaimStatus::Withdrawn, Withdrawal::Unhandled),
     ] {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// In a stored reply: a hash of the entity's ID. The ID itself may be long, or personal data.
-const TARGET: &str = "postrider-target";
+const TARGET: &str = "postrider-aggregate-hash";
 
 /// Marks a reply that is about to be stored.
 pub(super) fn write(stored: &mut Headers, context: &Context) {

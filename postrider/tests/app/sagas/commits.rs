@@ -217,5 +217,5 @@ async fn an_undo_that_misses_the_rows_of_its_step_names_the_remedy() {
     let _service = world.start(|it| without_holds(it).saga_fn(function)).await;
     let error =
         world.post.saga("1").run(&Take::FailsBeforeItsCommit).await.unwrap_err().to_string();
-    assert!(error.contains("no row. Its step has committed no result"), "{error}");
+    assert!(error.contains("no row. Its step has saved nothing"), "{error}");
 }

@@ -45,7 +45,8 @@ pub(crate) async fn write(store: &Arc<dyn Store>) {
     let _shop = Shop::start(&transport, false).await;
     // By the clock of the store, a short lease from the past has expired at once.
     let sagas = Sagas::new(&transport, store).accept_requests(true).lease(CENTURY);
-    let sagas = functions::register(sagas, false).start().await.unwrap();
+    let sagas =
+        functions::register(sagas.hold_failures(Duration::ZERO), false).start().await.unwrap();
     for (id, name, ..) in STORED {
         match id {
             "requested" => request_step_saga(&transport).await,

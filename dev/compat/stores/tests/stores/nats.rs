@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 
 use crate::releases::{WITH_CLIENT, WITH_WORKFLOWS};
 
-/// The fields and headers whose values differ in each run.
+/// The fields and headers whose values differ in each run. The first two depend on the release that has created a queue.
 const VARYING: &[&str] = &[
+    "at_least_once_dead_letters",
+    "reject_publish",
     "id",
     "exchange_id",
     "queue_id",

@@ -68,7 +68,8 @@ pub(super) struct Launch;
 async fn launch(saga: Saga, _: Launch) -> Handled<u32> {
     // Its class blames the input, so only a stored mark keeps its text from HTTP clients.
     let own_fault = || Error::new(ErrorKind::Invalid, "decode", "the plan is damaged").into();
-    let failed = saga.run("plan", async move |_| Err::<(), _>(own_fault())).retries(0).await;
+    let plan = saga.run("plan", async move |_| Err::<(), _>(own_fault()));
+    let failed = plan.retries(0).hold_failures(Duration::ZERO).await;
     assert_eq!(failed.unwrap_err().http_status(), 500);
     saga.child(&Booking("detached".to_owned())).detached().await;
     saga.publish(&Announced(saga.id().to_owned())).await?;

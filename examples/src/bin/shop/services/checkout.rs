@@ -23,7 +23,9 @@ pub(crate) async fn take_order(saga: Saga, order: Order) -> Result<(), HandlerEr
 pub(super) fn service(post: &Postrider) -> ServiceBuilder {
     post.service("checkout")
         // A new server does not write its replies to the store. The saga has the result already.
-        .server("checkout", |_| RpcServer::new("checkout").concurrency(CONCURRENCY))
+        .server("checkout", |_| {
+            RpcServer::new("checkout").idempotent_in_memory().concurrency(CONCURRENCY)
+        })
         .method(run_saga)
         .saga("take_order", take_order)
 }
