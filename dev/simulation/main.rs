@@ -67,7 +67,7 @@ fn keeps_the_promises() {
 fn duplicates_have_live_twins() {
     let simulation = simulation().faults(&[Fault::Kill, Fault::Purge, Fault::StoreOutage]);
     let checks = ["uniqueness", "live twin", promises::LOST_TWIN];
-    check(&simulation, &Seeds::new(30..60, &[31, 137]), Plan::of_twins, &checks);
+    check(&simulation, &Seeds::new(220..250, &[31, 137]), Plan::of_twins, &checks);
 }
 
 /// Only one fault in eight lasts long enough to be a problem, and it hits one kind of claims. So a seed has many.

@@ -18,7 +18,7 @@ pub(crate) const LOST_TWIN: &str = "a lost twin";
 type Sent<'a> = (&'a Item, &'a Submission);
 
 /// Returns the pairs of different tasks with this option and the same key, in both orders.
-fn pairs<'a>(case: &Case<'a>, option: Feature) -> Vec<(Sent<'a>, Sent<'a>)> {
+pub(super) fn pairs<'a>(case: &Case<'a>, option: Feature) -> Vec<(Sent<'a>, Sent<'a>)> {
     let tasks = case.sent(Kind::Task).filter(|(item, _)| item.has(option));
     let pairs = tasks.clone().flat_map(|a| tasks.clone().map(move |b| (a, b)));
     let shares_key = |a: &Item, b: &Item| {

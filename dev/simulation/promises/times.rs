@@ -5,7 +5,7 @@ use std::time::Duration;
 use postrider::{dead_letters::DeadReason, error::codes};
 use postrider_testkit::simulation::Fault;
 
-use super::Case;
+use super::{Case, keys};
 use crate::{
     applied::note_if,
     history::{Role, Run},
@@ -57,10 +57,14 @@ pub(super) fn expiry(case: &Case<'_>) -> Result<(), String> {
 }
 
 pub(super) fn delay(case: &Case<'_>) -> Result<(), String> {
+    let pairs = keys::pairs(case, Feature::UntilStarted);
     for (item, sent) in case.sent(Kind::Task) {
         let Some(run) = first_run(case, item) else { continue };
+        // A duplicate gives its earlier time to the waiting task.
+        let twins = pairs.iter().filter(|((it, _), _)| it.number == item.number);
+        let times = twins.map(|(_, (twin, sent))| sent.began + twin.delay);
         case.require(
-            run.start >= sent.began + item.delay,
+            run.start >= times.fold(sent.began + item.delay, Duration::min),
             "a task has started too early",
             &[item],
         )?;

@@ -58,6 +58,11 @@ enum Bug {
     ResultIsUndecodable,
 }
 
+/// It is not retried, but held.
+fn misconfigured(text: &'static str) -> HandlerError {
+    HandlerError::unsupported(text).with_code("NOT_CONFIGURED")
+}
+
 #[derive(Clone, Default)]
 struct Shop(Arc<Mutex<Books>>);
 
@@ -98,7 +103,7 @@ impl Shop {
     async fn pack(&self, site: &Site) {
         let shop = self.clone();
         let pack = async |State(shop): State<Self>, Pack(order): Pack| {
-            shop.fails(Bug::TaskFails, HandlerError::invalid).map(|()| order)
+            shop.fails(Bug::TaskFails, misconfigured).map(|()| order)
         };
         site.services("depot", 1, move |it| {
             client(&it).service("depot").state(shop.clone()).task(pack).start()
@@ -126,7 +131,7 @@ async fn charge(
     let key = context.idempotency_key().expect("a key").to_string();
     shop.books().charges.entry(order).or_default().insert(key);
     sleep(SECOND / 4).await;
-    shop.fails(Bug::ChargeFailsAfterItsEffect, HandlerError::invalid)
+    shop.fails(Bug::ChargeFailsAfterItsEffect, misconfigured)
 }
 
 async fn ship(State(shop): State<Shop>, Ship(order): Ship) -> Result<Value, HandlerError> {

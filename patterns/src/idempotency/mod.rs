@@ -49,7 +49,10 @@ pub(crate) use self::{
     stored_key::StoredKey,
 };
 #[doc(hidden)]
-pub use self::{joins::Joins, steps::is_noticed_by_undo};
+pub use self::{
+    joins::Joins,
+    steps::{before_send, is_noticed_by_undo},
+};
 use crate::{
     error::{ErrorClass, HandlerError},
     message::{derived_id, headers},

@@ -4,9 +4,9 @@ use postrider_core::{Env, Result};
 
 use crate::{
     error::{HandlerError, codes},
-    message::derived_id,
+    message::{derived_id, headers},
     store::{
-        Aftermath, Changes, HandlerReach, Reach, Store, kinds,
+        Aftermath, Changes, HandlerReach, ItemChange, Reach, Store, kinds,
         step_saves::{self, Role},
     },
 };
@@ -20,8 +20,11 @@ impl Aftermath {
         was_refused: bool,
     ) -> Result<Self> {
         let is_marked = store.item(kinds::IDEMPOTENCY_KEY, &mark_key(step_key)).await?.is_some();
+        let sends = sends_key(&mark_key(step_key));
         Ok(match reach {
             _ if is_marked => Self::Done,
+            // Another handler may have saved for it.
+            _ if store.item(kinds::IDEMPOTENCY_KEY, &sends).await?.is_some() => Self::Unknown,
             _ if was_refused => Self::Unsaved,
             Reach::Commits => Self::Unsaved,
             Reach::Unknown => Self::Unknown,
@@ -51,6 +54,33 @@ impl Aftermath {
 
 fn mark_key(step_key: &str) -> String {
     derived_id(["saves of a step", step_key].map(str::as_bytes)).to_string()
+}
+
+fn sends_key(mark_key: &str) -> String {
+    derived_id(["sends of a step", mark_key].map(str::as_bytes)).to_string()
+}
+
+/// For the crate `postrider`: call it before a handler sends a command or a task outside a commit, whose handler could save for it.
+///
+/// In a step, it records that in `store`. In an undo that must not save, it returns the header that binds the other handler too.
+///
+/// # Errors
+///
+/// Those of the store.
+pub async fn before_send(
+    store: Option<&dyn Store>,
+) -> Result<Option<(&'static str, &'static str)>> {
+    match step_saves::current_role() {
+        Some(Role::Step(mark_key, env)) => {
+            let Some(store) = store else { return Ok(None) };
+            let mark = ItemChange::put(kinds::IDEMPOTENCY_KEY, sends_key(&mark_key), Vec::new());
+            let mark = mark.due_at(env.timestamp_after(step_saves::RETENTION));
+            // Boxed, because this future is part of that of each send.
+            Box::pin(store.commit(Changes::new().item(mark))).await.map(|()| None)
+        }
+        Some(Role::Undo(aftermath)) => Ok(aftermath.header().map(|it| (headers::UNDONE_STEP, it))),
+        None => Ok(None),
+    }
 }
 
 /// Runs one attempt of a step, and marks what it saves. `reach` learns whether the handler commits with its result.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::{Changes, ItemChange, kinds};
 
 /// That of an idempotency key. Marks are of the same kind, and are deleted with those.
-const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+pub(crate) const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 const NOTHING_TO_UNDO: &str = "the step has saved nothing, so its undo saves nothing either";
 
@@ -97,7 +97,7 @@ impl Aftermath {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum Role {
     /// With the key of its mark.
     Step(String, Env),
@@ -133,6 +133,11 @@ pub(crate) async fn watch<F: Future>(role: Role, work: F) -> (F::Output, bool) {
     let watch = Arc::new(Watch { role, has_tried: AtomicBool::new(false) });
     let output = CURRENT.scope(Arc::clone(&watch), work).await;
     (output, watch.has_tried.load(Relaxed))
+}
+
+/// Returns the role of the running handler, if it is a step or an undo that must not save.
+pub(crate) fn current_role() -> Option<Role> {
+    CURRENT.try_with(|watch| watch.role.clone()).ok()
 }
 
 /// Call it before a handler or a local step receives the changes that record its result. Fails in an undo that must not save.

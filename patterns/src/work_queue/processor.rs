@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, Message};
+use postrider_core::{DeliveryInfo, Env, Envelope, Escaped, HeaderValue, Message};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -31,9 +31,9 @@ use crate::{
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
     idempotency::{ClaimGuard, IdempotencyStore, LEASE, run_step},
-    message::derived_id,
+    message::{derived_id, headers},
     middleware::complete_key,
-    store::{HandlerReach, LEASE_RECOVERY},
+    store::{Aftermath, HandlerReach, LEASE_RECOVERY},
     version::{HandlerTable, Labelled},
 };
 
@@ -121,6 +121,15 @@ impl TaskProcessor {
             async move {
                 let own = context.clone();
                 let handling = catch_panic(async move {
+                    let undone = own
+                        .message()
+                        .headers
+                        .get(headers::UNDONE_STEP)
+                        .and_then(HeaderValue::as_text);
+                    if let Some(aftermath) = undone.map(Aftermath::of_header) {
+                        let handling = chain::within(envelope, handler(options, own));
+                        return Box::pin(aftermath.undo(handling)).await;
+                    }
                     match own.message_id().filter(|id| step_task::is_step(id)) {
                         // Boxed, because this future is part of that of each delivery.
                         Some(id) => {

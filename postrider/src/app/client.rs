@@ -244,6 +244,10 @@ impl Postrider {
         &self.clients.transport
     }
 
+    pub(super) fn store_if_any(&self) -> Option<&dyn Store> {
+        self.clients.store.as_deref()
+    }
+
     /// Returns the store.
     ///
     /// # Errors

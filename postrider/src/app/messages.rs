@@ -28,7 +28,7 @@ impl Postrider {
     }
 
     /// Publishes an event again, under the ID that a failed call has [given to it](PublishError::partly_sent). Subscriptions
-    /// that [deduplicate](crate::Deduplicate) then handle it once.
+    /// that [deduplicate](crate::middleware::Deduplicate) then handle it once.
     ///
     /// # Errors
     ///
@@ -106,7 +106,7 @@ impl Postrider {
     /// As [`send`](Self::send), with options. The idempotency key is the ID of the command.
     ///
     /// A key that this type has used for another entity, or with another input, is refused with
-    /// [`KEY_REUSED`](crate::codes::KEY_REUSED).
+    /// [`KEY_REUSED`](crate::error::codes::KEY_REUSED).
     ///
     /// # Errors
     ///
@@ -118,6 +118,10 @@ impl Postrider {
         options: CallOptions,
     ) -> Result<C::Reply, RpcError> {
         const { assert_command(C::SENT_TO) };
+        let options = match self.before_send().await? {
+            Some((name, value)) => options.with_header(name, value),
+            None => options,
+        };
         let metadata = self.metadata.as_deref();
         self.command_bus()
             .await?
@@ -166,6 +170,7 @@ impl Postrider {
         let Some(entity_type) = line_type::<C>(&options) else {
             return self.submit_with(command, options).await;
         };
+        let options = self.sent_now(options).await?;
         Ok(self
             .outbox_queue()?
             .submit_in_line(entity_type, aggregate_id, command, options)
@@ -336,6 +341,11 @@ impl Postrider {
                  the function of `saga.step`, or call `within`",
             )),
         }
+    }
+
+    /// Keeps a saga from losing sight of a step or an undo that saves through another handler. Returns a header for the message.
+    pub(super) async fn before_send(&self) -> Result<Option<(&'static str, &'static str)>> {
+        crate::idempotency::before_send(self.store_if_any()).await
     }
 
     fn nested(&self, mut options: CallOptions) -> CallOptions {

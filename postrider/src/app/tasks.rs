@@ -17,8 +17,9 @@ impl Postrider {
     ///
     /// As [`WorkQueue::submit_with`](crate::WorkQueue::submit_with).
     pub async fn submit<T: Task>(&self, task: &T) -> Result<TaskId<T>, PublishError> {
-        let queue = self.work_queue().await?;
-        Ok(queue.submit_with(task, self.caused(SubmitOptions::default())).await?.into())
+        let (queue, options) =
+            (self.work_queue().await?, self.sent_now(SubmitOptions::default()).await?);
+        Ok(queue.submit_with(task, options).await?.into())
     }
 
     /// As [`submit`](Self::submit), with a delay, a priority, an ID or other options.
@@ -31,7 +32,7 @@ impl Postrider {
         task: &T,
         options: SubmitOptions,
     ) -> Result<TaskId<T>, PublishError> {
-        let options = self.caused(options);
+        let options = self.sent_now(options).await?;
         Ok(self.work_queue().await?.submit_with(task, options).await?.into())
     }
 
@@ -58,7 +59,7 @@ impl Postrider {
         tasks: impl IntoIterator<Item = &'a T, IntoIter: Send>,
         options: SubmitOptions,
     ) -> Result<Vec<TaskId<T>>, PublishError> {
-        let options = self.caused(options);
+        let options = self.sent_now(options).await?;
         let ids = self.work_queue().await?.submit_all_with(tasks, options).await?;
         Ok(ids.into_iter().map(TaskId::from).collect())
     }
@@ -74,7 +75,7 @@ impl Postrider {
         task: &T,
         options: SubmitOptions,
     ) -> Result<Submitted<TaskId<T>>, PublishError> {
-        let options = self.caused(options);
+        let options = self.sent_now(options).await?;
         Ok(self.work_queue().await?.submit_unique(task, options).await?.map(TaskId::from))
     }
 
@@ -196,6 +197,14 @@ impl Postrider {
     }
 
     /// Call it before the work queue is opened, which can wait for the broker.
+    /// As [`caused`](Self::caused), for a task outside a commit.
+    pub(super) async fn sent_now(&self, options: SubmitOptions) -> Result<SubmitOptions> {
+        Ok(match self.before_send().await? {
+            Some((name, value)) => self.caused(options).with_header(name, value),
+            None => self.caused(options),
+        })
+    }
+
     pub(super) fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
         options.cause = options.cause.or_else(|| self.cause.clone());
         match options.ttl {

@@ -437,7 +437,8 @@ impl Run<'_> {
     async fn run(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
         let mut reply = None;
         let handling = async {
-            let is_of_saga = self.request.message.headers.get(headers::SAGA_ID).is_some();
+            let has = |name| self.request.message.headers.get(name).is_some();
+            let is_of_saga = has(headers::SAGA_ID) || has(headers::UNDONE_STEP);
             reply = Some(match is_of_saga {
                 // Boxed, because this future is part of that of each request.
                 true => Box::pin(self.call_for_saga(handler)).await?,

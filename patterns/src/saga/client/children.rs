@@ -1,6 +1,6 @@
 //! Finds the children and tasks that a saga has started and that have not ended, and cancels such children.
 
-use postrider_core::Result;
+use postrider_core::{ErrorKind, Result};
 
 use super::SagaClient;
 use crate::{
@@ -57,6 +57,23 @@ impl SagaClient {
                     let step = parent.address(step);
                     parents.extend(repeat_on_conflict(|| self.cancel_child(&id, &step)).await?);
                 }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the pause that a saga has passed on. A cancelled saga would otherwise wait for its children.
+    pub(super) async fn resume_descendants(&self, saga: Option<SagaInfo>) -> Result<()> {
+        let mut parents = Vec::from_iter(saga);
+        while let Some(parent) = parents.pop() {
+            for child in self.unfinished_children(&parent, usize::MAX).await? {
+                match self.resume_alone(&child.id).await {
+                    // It is not paused, or has ended.
+                    Err(error)
+                        if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {}
+                    resumed => resumed?,
+                }
+                parents.push(child);
             }
         }
         Ok(())

@@ -11,7 +11,10 @@ use crate::{
     error::{ErrorClass, HandlerError},
     saga::{
         engine::{Command, Ruling, judge},
-        format::{Action, Input, Progress, ReplyAddress, SagaInfo, StepId, inbox, whole_millis},
+        format::{
+            Action, InboxMessage, Input, Progress, ReplyAddress, SagaInfo, StepId, Watch, inbox,
+            whole_millis,
+        },
     },
     store::Changes,
     work_queue::{StoredStatus, Tasks, step_task},
@@ -28,8 +31,10 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the saga has succeeded or passed its pivot. Otherwise see [`SagaClient`].
     pub async fn cancel(&self, saga_id: &str, reason: &str) -> Result<()> {
         let reason = HandlerError::new(ErrorClass::Cancelled, reason.to_owned());
+        let paused = self.status(saga_id).await?.filter(SagaInfo::is_paused);
         self.command(saga_id, Command::Cancel, Some(Input::Cancel(reason))).await?;
-        Box::pin(self.cancel_running_children(saga_id)).await
+        Box::pin(self.cancel_running_children(saga_id)).await?;
+        Box::pin(self.resume_descendants(paused)).await
     }
 
     /// Continues a [stuck](crate::saga::SagaStatus::Stuck) saga at once, after the cause of its problem was removed.
@@ -223,7 +228,10 @@ impl SagaClient {
             return Ok(Changes::new());
         };
         if matches!(request.action, Action::Task(_)) {
-            return Tasks::new(&self.store).withdrawal(&id).await;
+            // The watch repeats the withdrawal, which ends a running task once its worker has vanished.
+            let watch = InboxMessage::Watch(info.address(step), Watch::Cancellation);
+            let withdrawal = Tasks::new(&self.store).withdrawal(&id).await?;
+            return Ok(withdrawal.item(watch.post(step_task::watch_key(&id))));
         }
         let child = self.open(&id).await?.filter(|it| it.info.is_child_of(&info.address(step)));
         let Some(mut child) = child else { return Ok(Changes::new()) };

@@ -70,6 +70,19 @@ async fn a_paused_order_is_shipped_only_after_its_resumption() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cancellation_ends_the_pause_of_the_children() {
+    let world = World::new();
+    let _service = start_packing(&world, 2).await;
+    let sagas = world.post.saga_client().unwrap();
+    sagas.pause("1").await.unwrap();
+    sleep(MINUTE).await;
+    sagas.cancel("1", "withdrawn").await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(world.log.lines(), ["pack", "unpack"]);
+    assert_eq!(sagas.status("1").await.unwrap().unwrap().status, SagaStatus::Compensated);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_last_event_is_committed_with_the_end_of_its_saga() {
     async fn announce(saga: Saga, _: Order) -> Result<(), HandlerError> {
         saga.step("pack", pack, ()).await?;

@@ -180,3 +180,38 @@ async fn an_undo_does_not_overtake_its_step_in_a_service_without_a_store() {
     assert_eq!(code(in_time(saga.result()).await), "CANCELLED");
     assert_eq!(world.log.lines(), ["withdrawn", "refunded"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_saga_is_stuck_if_its_step_has_sent_what_may_save() {
+    async fn send(post: Postrider, how: Withdraw) -> Result<(), HandlerError> {
+        post.send("ann", &Book(-100)).await?;
+        withdraw(post, how).await
+    }
+    for kind in [Kind::Call, Kind::Task] {
+        let input = Pay(kind, Undo::Command, Withdraw { class: None, has_saved: false });
+        let found = outcome(input, |it| it.method(send).task(send)).await;
+        assert_eq!(found, (SagaStatus::Stuck, -100), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_of_nothing_saves_nothing_through_a_command_or_a_task() {
+    #[derive(Serialize, Deserialize, Task)]
+    #[task("credit")]
+    struct Credit;
+
+    async fn undo(post: Postrider, (): ()) -> Result<(), HandlerError> {
+        post.submit(&Credit).await?;
+        Ok(post.send("ann", &Book(100)).await?)
+    }
+    let pay = async |saga: Saga, Pay(_, _, how): Pay| {
+        saga.step("withdraw", withdraw, how).undo_step(undo, ()).await
+    };
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(pay).decide(book).task(refund::<Credit>)).await;
+    let how = Withdraw { class: Some(ErrorClass::Invalid), has_saved: false };
+    let input = Pay(Kind::Local, Undo::Local, how);
+    assert_eq!(code(in_time(world.post.saga("1").run(&input)).await), "INVALID");
+    sleep(MINUTE).await;
+    assert_eq!(balance(&world).await, 0);
+}
