@@ -267,9 +267,13 @@ async fn shows_children_tasks_and_unread_signals() {
     }
     world.wait_for("p", SagaStatus::Completed).await;
     let text = world.run(&["show", "p"]);
-    for part in
-        ["\"<busy>\"", "never read  signal 'misspelt'", "task     postrider.saga.", "saga     p/"]
-    {
+    for part in [
+        "\"<busy>\"",
+        "never read    signal 'misspelt'",
+        "0     completed",
+        "task     postrider.saga.",
+        "saga     p/",
+    ] {
         assert!(text.contains(part), "{text}");
     }
     let parent: Value = serde_json::from_str(&world.run(&["show", "p", "--json"])).unwrap();

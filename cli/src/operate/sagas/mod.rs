@@ -191,7 +191,9 @@ fn show(
             None => String::new(),
         };
         let action = short(&step.request.action.to_string());
-        let is_failing = info.failing.as_ref().is_some_and(|failing| failing.step == id);
+        // The problem of a finished saga concerns no step.
+        let is_failing = !info.status.is_final()
+            && info.failing.as_ref().is_some_and(|failing| failing.step == id);
         let status = if is_failing { "failing".to_owned() } else { name(step.status) };
         [id.to_string(), status, action, short(&result)]
     });

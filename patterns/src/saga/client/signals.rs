@@ -13,8 +13,8 @@ use crate::{
     message::derived_id,
     saga::format::{
         FINISHED, FailureRecord, InboxMessage, Input, MAX_SIGNALS, RECEIPT_TIME, Receipt,
-        Recipient, SagaInfo, SentSignal, SignalMessage, StepSignal, UNFINISHED, inbox, storage,
-        unstarted,
+        Recipient, SagaInfo, SentSignal, SignalMessage, StepSignal, UNFINISHED, encode, inbox,
+        storage, unstarted,
     },
     store::{
         Changes, Expected, Item, ItemChange, ItemQuery, Tenant,
@@ -310,7 +310,7 @@ impl SagaClient {
             return Ok(());
         };
         match self.store.item(SAGA_RECEIPT, &value_key(receipt)).await? {
-            Some(first) if *first.data != *own.as_bytes() => {
+            Some(first) if first.data != encode(&own) => {
                 let why = "the signal was not sent, because its key was used for another value; give each signal its own key";
                 // A conflict would be repeated. The typed client returns this as one.
                 Err(Error::new(ErrorKind::Mismatch, "signal", why)
@@ -361,7 +361,7 @@ impl SagaClient {
         }
         receipts.extend(receipt);
         changes.items.extend(receipt.zip(message.fingerprint).map(|(receipt, fingerprint)| {
-            ItemChange::put(SAGA_RECEIPT, value_key(receipt), fingerprint.as_bytes().to_vec())
+            ItemChange::put(SAGA_RECEIPT, value_key(receipt), encode(&fingerprint))
                 .due_at(now + RECEIPT_TIME)
         }));
         let state = if is_finished { Receipt::unread() } else { Receipt::Waiting };

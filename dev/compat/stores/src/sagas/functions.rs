@@ -58,6 +58,7 @@ async fn survive_errors(saga: Saga, (): ()) -> Result<usize, HandlerError> {
         let error =
             move || HandlerError::new(class, "failed").with_code("CODE").with_retry_after(CENTURY);
         let step = saga.run("fail", move |_| async move { Err::<(), _>(error()) });
+        let step = if saga.patched("keys") { step.key(class) } else { step };
         unchanged += usize::from(step.retries(0).await == Err(error()));
     }
     saga.signal::<u64>("paid").await?;

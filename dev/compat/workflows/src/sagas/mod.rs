@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `child-waiting` | a child without its signal |
 //! | `child-ended`, `end-delivered` | the end of a child, as mail and in the state of the parent |
-//! | `recalling`, `recall-delivered` | the recall of a child, as mail and in its state |
+//! | `recalling`, `recall-delivered` | the recall of a child, in its state. Fixtures of 0.1 have the first as mail |
 //! | `cancelled` | nothing; it has undone its child, and has an unread signal |
 //! | `task-done` | the notice of a worker |
 //! | `task-cancelled` | the cancellation of a task |

@@ -77,9 +77,7 @@ async fn run_without_mail(post: &Postrider) {
     for (id, cents) in [("child-ended", 20), ("end-delivered", 30)] {
         child_of(post, id).await.expect(id).signal(&Paid(cents)).await.unwrap();
     }
-    for id in ["recalling", "recall-delivered"] {
-        post.saga::<Trip>(id).cancel("too late").await.unwrap();
-    }
+
     post.saga::<Savings>("savings").signal(&Paid(7)).await.unwrap();
     post.saga("launch").start(&Launch).await.unwrap();
     post.saga("task-cancelled").start(&Invoice(5)).await.unwrap();
@@ -88,8 +86,6 @@ async fn run_without_mail(post: &Postrider) {
     for (prefix, text) in [
         ("end/", "child-ended"),
         ("end/", "end-delivered"),
-        ("recall/", "recalling"),
-        ("recall/", "recall-delivered"),
         ("recall/", "savings"),
         ("notice/", ""),
         ("task/", "success"),
@@ -110,6 +106,9 @@ async fn deliver_without_the_functions(post: &Postrider) {
     let other = async |_: Saga, (): ()| anyhow::Ok(());
     let running = post.service("other").saga("other", other).start().await.unwrap();
     offer(post, "event-delivered", 2).await;
+    for id in ["recalling", "recall-delivered"] {
+        post.saga::<Trip>(id).cancel("too late").await.unwrap();
+    }
     let recalled = child_of(post, "recall-delivered").await.expect("a child");
     for id in ["end-delivered", "event-delivered", recalled.id().as_str()] {
         wait_until(&format!("the mail of '{id}' has arrived"), async || {
