@@ -148,6 +148,9 @@ pub struct Capabilities {
     pub drops_at_negative_limit: bool,
     /// Whether the broker can be a cluster, in which a classic queue is down with its node while the connection works.
     pub cluster: bool,
+    /// For the patterns: set by the layer that holds their options, so that they notice a decorator that hides it.
+    #[doc(hidden)]
+    pub is_wrapped_in_options: bool,
 }
 
 impl Capabilities {
@@ -178,6 +181,7 @@ impl Capabilities {
             reject_reason: false,
             drops_at_negative_limit: false,
             cluster: false,
+            is_wrapped_in_options: false,
         }
     }
 

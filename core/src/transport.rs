@@ -186,7 +186,7 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
 
     /// Returns the transport that this one wraps. Default: `None`.
     ///
-    /// A decorator must implement it. Otherwise it hides the `Defaults` of the patterns, such as a prefix of names.
+    /// A decorator must implement it. Otherwise it would hide a prefix, a tenant or middleware, and so no pattern starts on it.
     fn inner(&self) -> Option<&dyn Transport> {
         None
     }

@@ -181,7 +181,12 @@ impl Defaults {
         // Only the outermost layer can be replaced. Decorators around earlier options must stay.
         let outer = (&**transport as &dyn Any).downcast_ref::<Configured>();
         let inner = outer.map_or(transport, |outer| &outer.inner);
-        Arc::new(Configured { inner: Arc::clone(inner), defaults: self })
+        let mut capabilities = inner.capabilities().clone();
+        capabilities.is_wrapped_in_options |= !self.naming.prefix().is_empty()
+            || self.tenant.is_some()
+            || !self.middleware.is_empty()
+            || !self.publisher_middleware.is_empty();
+        Arc::new(Configured { inner: Arc::clone(inner), capabilities, defaults: self })
     }
 }
 
@@ -223,6 +228,7 @@ impl Origin {
 #[derive(Debug)]
 struct Configured {
     inner: Arc<dyn Transport>,
+    capabilities: Capabilities,
     defaults: Defaults,
 }
 
@@ -251,7 +257,7 @@ impl Transport for Configured {
     }
 
     fn capabilities(&self) -> &Capabilities {
-        self.inner.capabilities()
+        &self.capabilities
     }
 
     async fn plan(&self, topology: &Topology) -> Result<Plan> {

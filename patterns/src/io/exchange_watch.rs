@@ -47,7 +47,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// By the address of the innermost transport, which the watch keeps alive.
 static WATCHES: Mutex<Vec<(usize, Weak<ExchangeWatch>)>> = Mutex::new(Vec::new());
 
-fn innermost(transport: &dyn Transport) -> &dyn Transport {
+pub(super) fn innermost(transport: &dyn Transport) -> &dyn Transport {
     successors(Some(transport), |layer| layer.inner()).last().unwrap_or(transport)
 }
 

@@ -9,6 +9,8 @@ use postrider_core::{
     Error, ErrorKind, Result, Transport,
 };
 
+use super::exchange_watch::innermost;
+
 /// A queue whose failed messages go to a dead-letter queue of limited size.
 const DEAD_LETTERS: &[Capability] = &[DeadLettering, LengthLimits];
 
@@ -105,6 +107,10 @@ impl Need {
 
     /// Fails with [`ErrorKind::Unsupported`] and the names of the pattern, the transport and all missing capabilities.
     pub(crate) fn check(self, transport: &dyn Transport) -> Result<()> {
+        if innermost(transport).capabilities().is_wrapped_in_options {
+            let why = "a decorator of the transport hides its prefix, tenant or middleware; implement `Transport::inner` for it";
+            return Err(Error::new(ErrorKind::Invalid, "start", why));
+        }
         let capabilities = transport.capabilities();
         let missing: Vec<_> = self.missing(capabilities).collect();
         let (noun, advice) = match missing[..] {

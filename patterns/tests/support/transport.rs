@@ -28,6 +28,7 @@ pub(crate) struct TestTransport {
     missing: Mutex<Vec<MissingResource>>,
     has_fixed_timeout: bool,
     counts_only_ready: bool,
+    hides_inner: bool,
     frozen: Mutex<Option<String>>,
     is_busy: Mutex<bool>,
     latency: Mutex<std::time::Duration>,
@@ -51,6 +52,13 @@ impl TestTransport {
     ) -> Arc<dyn Transport> {
         let mut transport = Self::new(inner);
         change(&mut Arc::get_mut(&mut transport).unwrap().capabilities);
+        transport
+    }
+
+    /// Does not tell which transport it wraps.
+    pub(crate) fn without_inner(inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
+        let mut transport = Self::new(inner);
+        Arc::get_mut(&mut transport).unwrap().hides_inner = true;
         transport
     }
 
@@ -82,6 +90,7 @@ impl TestTransport {
             missing,
             has_fixed_timeout,
             counts_only_ready: false,
+            hides_inner: false,
             frozen: Mutex::default(),
             is_busy: Mutex::default(),
             latency: Mutex::default(),
@@ -268,7 +277,7 @@ impl Transport for TestTransport {
     }
 
     fn inner(&self) -> Option<&dyn Transport> {
-        Some(&*self.inner)
+        (!self.hides_inner).then_some(&*self.inner)
     }
 
     fn health(&self) -> Health {
