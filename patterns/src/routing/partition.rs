@@ -1,9 +1,9 @@
 use std::num::NonZeroU32;
 
-use postrider_core::{Address, Error, ErrorKind, Result, Topology};
+use postrider_core::{Address, Error, ErrorKind, Queue, Result, Topology};
 use serde::{Deserialize, Serialize};
 
-use crate::message::{Naming, dead_letter_topology, dead_lettering_queue, key_slot};
+use crate::message::{Naming, dead_letter_route, dead_letter_topology, key_slot};
 
 const MAX_PARTITIONS: u32 = 1_024;
 
@@ -103,7 +103,10 @@ impl Partitioner {
     #[must_use]
     pub fn topology(&self, naming: &Naming) -> Topology {
         self.queues(naming).fold(Topology::new(), |topology, name| {
-            let queue = dead_lettering_queue(naming, &name).single_active_consumer();
+            // Programs declare it themselves, so its arguments must stay those of existing queues.
+            let route = dead_letter_route(naming, &name);
+            let queue =
+                Queue::durable(name.clone()).with_dead_letter(route).single_active_consumer();
             topology.and(dead_letter_topology(naming, &name)).queue(queue)
         })
     }

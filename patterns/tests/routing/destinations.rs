@@ -146,7 +146,10 @@ async fn routes_through_a_headers_exchange(world: &World) {
 async fn messages_with_the_same_key_share_a_partition(world: &World) {
     let transport = world.transport().await;
     let partitions = Partitioner::new(world.name("lanes"), 3).unwrap();
-    transport.declare(&partitions.topology(&world.naming())).await.unwrap();
+    let topology = partitions.topology(&world.naming());
+    // Existing queues have no such argument, and `declare` would refuse them.
+    assert!(topology.queues.iter().all(|it| !it.at_least_once_dead_letters));
+    transport.declare(&topology).await.unwrap();
     let to = Route::partition(partitions.clone(), Field::Key);
     // One message at a time, to keep the order.
     let input = world.input("orders").concurrency(1).prefetch(1);
