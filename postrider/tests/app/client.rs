@@ -235,6 +235,9 @@ async fn a_declared_key_demands_an_order() {
     let line = r#".subscription("all", |it| it.ordered_by_key(8))"#;
     assert!(error.contains("'booked' have a key") && error.contains(line), "{error}");
     let _ordered = service().subscription("all", |it| it.ordered_by_key(8)).start().await.unwrap();
+
+    let error = post.publish(&Booked).await.unwrap_err().to_string();
+    assert!(error.contains("only an entity can publish it"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -370,6 +370,12 @@ impl Inner {
     ) -> Result<(MessageId, Envelope), PublishError> {
         let own_id = event.aggregate_id();
         let aggregate_id = own_id.as_deref().or(identity.aggregate_id);
+        if E::DECLARES_KEY == Some(true) && aggregate_id.is_none() {
+            let why = "the key of this event is the ID of its entity, so only an entity can publish it; name a field with `key = field`";
+            let error =
+                Error::new(ErrorKind::Invalid, "publish", why).with_context("event", E::TYPE);
+            return Err(PublishError::of_message(error, &identity.id.into()));
+        }
         let identity = Identity { aggregate_id, ..identity };
         self.named_envelope((E::TYPE.into(), E::VERSION), event, identity, cause)
     }
