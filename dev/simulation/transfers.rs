@@ -1,6 +1,9 @@
 //! Sagas move money between entities, while their steps fail in each way. No money appears or vanishes.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use postrider::{
     Aggregate, Entity, ErrorClass, RpcServer,
@@ -25,6 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const OUTLASTED: &str = "a transfer has outlasted a short failure";
 const CANCELLED: &str = "a cancellation was accepted";
 const REFUSED: &str = "a refusal has undone a transfer";
+const REJECTED_LATE: &str = "a rejection after a saved booking has undone a transfer";
 const FAILED: &str = "an error has undone a transfer";
 const PANICKED: &str = "a panic has undone a transfer";
 const TIMED_OUT: &str = "a timeout has undone a transfer";
@@ -32,10 +36,11 @@ const ABSENT: &str = "an absent service has undone a transfer";
 
 #[derive(Serialize, Deserialize, Event)]
 #[event("account.booked")]
-struct Booked(i64);
+struct Booked(i64, Option<u64>);
 
+/// Its balance, and the bookings that were saved without their results.
 #[derive(Default)]
-struct Account(i64);
+struct Account(i64, BTreeSet<u64>);
 
 impl Aggregate for Account {
     const TYPE: &'static str = "account";
@@ -43,6 +48,7 @@ impl Aggregate for Account {
 
     fn apply(&mut self, event: &Booked) {
         self.0 += event.0;
+        self.1.extend(event.1);
     }
 }
 
@@ -53,6 +59,8 @@ enum Failure {
     /// The handler commits after the timeout of its step.
     Timeout,
     AbsentService,
+    /// The handler saves and fails. Its repeat finds that booking, and rejects the step.
+    LateRejection(u64),
 }
 
 /// How a step books.
@@ -94,7 +102,7 @@ fn fail(failure: Option<Failure>) -> Result<(), HandlerError> {
 }
 
 fn decide(account: &mut Entity<Account>, Book(cents, failure): &Book) -> Result<(), HandlerError> {
-    account.record(Booked(*cents));
+    account.record(Booked(*cents, None));
     fail(*failure)
 }
 
@@ -107,7 +115,15 @@ async fn book(post: Postrider, booking: Booking) -> Result<(), HandlerError> {
     }
     let accounts = post.entities::<Account>()?;
     let mut account = accounts.load(&booking.account).await?;
-    account.record(Booked(booking.cents));
+    if let Some(Failure::LateRejection(id)) = failure {
+        if account.1.contains(&id) {
+            return Err(HandlerError::rejected("BOOKED", "it is booked already"));
+        }
+        account.record(Booked(booking.cents, Some(id)));
+        post.commit(accounts.changes(&account)?).await?;
+        return Err(HandlerError::transient("a planted failure"));
+    }
+    account.record(Booked(booking.cents, None));
     post.commit_reply(accounts.changes(&account)?, ()).await
 }
 
@@ -120,7 +136,10 @@ async fn transfer(saga: Saga, Transfer(bookings): Transfer) -> Result<(), Handle
                 saga.call("vault", &booking).undo(&back)
             }
             Way::Decide => saga.command(account, &Book(*cents, *failure)).undo(&Book(-cents, None)),
-            Way::Call => saga.request(&booking).undo(&back).timeout(TIMEOUT).retries(0),
+            Way::Call => {
+                let is_repeated = matches!(failure, Some(Failure::LateRejection(_)));
+                saga.request(&booking).undo(&back).timeout(TIMEOUT).retries(is_repeated.into())
+            }
             Way::Task => saga.task(&booking).undo_command(account, &Book(-cents, None)),
             Way::Local => {
                 saga.step("book", book, booking.clone()).undo_step(book, back).timeout(TIMEOUT)
@@ -145,11 +164,12 @@ fn plan(site: &Site) -> Transfer {
         until: None,
     });
     let booking = &mut bookings[roll(2)];
-    booking.failure = match roll(8) {
+    booking.failure = match roll(9) {
         0 | 1 => None,
         2 => Some(Failure::Panic),
         3 => Some(Failure::Timeout),
         4 => Some(Failure::AbsentService),
+        5 if booking.way != Way::Decide => Some(Failure::LateRejection(dice.random())),
         _ => Some(Failure::Error(ErrorClass::ALL[roll(ErrorClass::ALL.len())])),
     };
     // A held task would wait for a redrive, and a function of `decide` has no clock.
@@ -225,6 +245,7 @@ async fn scenario(site: Site) {
                     Some(Failure::Panic) => PANICKED,
                     Some(Failure::Timeout) => TIMED_OUT,
                     Some(Failure::AbsentService) => ABSENT,
+                    Some(Failure::LateRejection(_)) => REJECTED_LATE,
                     None => panic!("transfer {number} was undone without a failure: {info:?}"),
                 });
             }
@@ -242,6 +263,7 @@ async fn scenario(site: Site) {
 
 #[test]
 fn transfers_keep_the_sum() {
-    let checks = [OUTLASTED, CANCELLED, REFUSED, FAILED, PANICKED, TIMED_OUT, ABSENT];
+    let checks =
+        [OUTLASTED, CANCELLED, REFUSED, FAILED, PANICKED, TIMED_OUT, ABSENT, REJECTED_LATE];
     Seeds::new(0..40, &[0, 1, 2, 3, 4, 5]).run(&Simulation::new(), &checks, scenario);
 }

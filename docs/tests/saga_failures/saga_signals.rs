@@ -1,4 +1,4 @@
-use crate::saga_failures::{ID, Scene, done};
+use crate::saga_failures::{ID, Scene, done, step};
 
 #[tokio::test(start_paused = true)]
 async fn a_cart_is_packed_or_fails() {
@@ -21,5 +21,25 @@ async fn a_month_is_charged_or_ends_the_subscription() {
         .handlers(|it| it.task(async |_: Charge| anyhow::Ok(done("charge"))))
         .task_queue("charge")
         .run(start, async |_, ending| ending.has(&[], &["charge"]))
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_present_stays_in_the_cart_only_if_its_saga_completes() {
+    #[derive(Serialize, Deserialize, Saga)]
+#[saga("present")]
+struct Present(String);
+
+async fn give(saga: Saga, item: String) -> Result<(), HandlerError> {
+        saga.child(&Present(item)).await?;
+        saga.run("wrap", async |key| step(key, async { Ok(()) }).await).await
+    }
+    let start = async |post: &Postrider| post.start_saga("give", ID, &"tea").await.unwrap();
+    Scene::new(1, |it| it.saga("give", give).saga("present", add_present).saga_fn(cart))
+        .run(start, async |post, ending| {
+            let cart = post.saga::<Cart>("cart-7");
+            cart.signal(&CheckOut).await.unwrap();
+            ending.is(cart.result().await.unwrap().len(), 1, 0);
+        })
         .await;
 }

@@ -117,7 +117,7 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
         let post = Postrider::open(&url).await.unwrap();
         let service = post.service("airline").state(pool.clone()).saga("fly", fly);
         let service = service.sagas(|it| it.hold_failures(Duration::ZERO)).start().await.unwrap();
-        let trips = (0..28_i64).map(async |flight| {
+        let trip = async |flight: i64| {
             let seat = post.run_saga::<i32>("fly", &flight.to_string(), &flight).await;
             let free = sqlx::query_scalar("select free from flights where id = $1").bind(flight);
             let expected = if flight % 2 == 1 { (Some(9), 9) } else { (None, 10) };
@@ -126,8 +126,10 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
                 expected,
                 "flight {flight}"
             );
-        });
-        futures_util::future::join_all(trips).await;
+        };
+        // It shows that the step commits with its result.
+        trip(27).await;
+        futures_util::future::join_all((0..27).map(trip)).await;
         service.stop().await;
     })
     .await;

@@ -55,6 +55,8 @@ pub(crate) struct FailedRequests {
     env: Env,
     /// That of the keys. A request that comes later is new work.
     retention: Duration,
+    /// Whether each repeat of a request has the time of the first one.
+    has_fixed_time: bool,
 }
 
 impl FailedRequests {
@@ -64,7 +66,17 @@ impl FailedRequests {
         env: Env,
         retention: Duration,
     ) -> Self {
-        Self { store, in_memory: Mutex::default(), tenant, env, retention }
+        Self { store, in_memory: Mutex::default(), tenant, env, retention, has_fixed_time: false }
+    }
+
+    pub(crate) const fn with_fixed_time(mut self) -> Self {
+        self.has_fixed_time = true;
+        self
+    }
+
+    /// Whether a repeat after a crash can have another time, unless the first run has stored its own.
+    pub(super) const fn needs_first_time(&self) -> bool {
+        self.store.is_some() && !self.has_fixed_time
     }
 
     fn item_key(&self, key: Uuid) -> String {

@@ -46,6 +46,8 @@ enum Stage {
 struct State {
     progress: Progress,
     is_recalled: bool,
+    /// Whether a repeat after a crash would know the time in `progress`.
+    is_time_kept: bool,
     /// The mark of the running handler, if an event has several.
     handler: u64,
     /// How often this run has sent each content.
@@ -119,8 +121,15 @@ impl Context {
         let mut stage = lock(&self.sends().stage);
         if matches!(*stage, Stage::Unused) {
             let (progress, counts) = (self.first_progress(), HashMap::new());
-            *stage =
-                Stage::Used(Box::new(State { progress, is_recalled: false, handler: 0, counts }));
+            let is_time_kept =
+                !self.sends().requests.as_ref().is_some_and(|it| it.needs_first_time());
+            *stage = Stage::Used(Box::new(State {
+                progress,
+                is_recalled: false,
+                is_time_kept,
+                handler: 0,
+                counts,
+            }));
         }
         match &mut *stage {
             Stage::Used(state) => Some(change(state)),
@@ -146,7 +155,7 @@ impl Context {
             let seed = id.map(|_| derived_id([&owner.as_bytes()[..], &message.body[..]]));
             (owner.as_u64_pair().0, seed.unwrap_or_else(|| self.env().new_id()))
         };
-        // Some brokers keep only the second. Its end puts the sends behind their cause.
+        // Some brokers cut timestamps to seconds. With the last millisecond, derived IDs still sort after their cause.
         let second = message.timestamp.map_or(0, |time| time.timestamp().clamp(0, 1 << 37));
         let time = second.unsigned_abs() * 1_000 + 999;
         Progress { owner, seed: seed.as_u64_pair(), time, sent: Vec::new(), handled: Vec::new() }
@@ -163,6 +172,7 @@ impl Context {
         }
         // Boxed, because this future is part of that of each send.
         let earlier = Box::pin(requests.read(key)).await?;
+
         self.with_sends(|state| {
             let is_own = |it: &Progress| !state.is_recalled && it.owner == state.progress.owner;
             if let Some(earlier) = earlier.filter(is_own) {
@@ -170,6 +180,20 @@ impl Context {
             }
             state.is_recalled = true;
         });
+        Ok(())
+    }
+
+    /// As [`recall_sends`](Self::recall_sends), before a stored task. Lists need a time in its ID, so a request first stores that time.
+    pub(crate) async fn keep_time(&self) -> Result<()> {
+        self.recall_sends().await?;
+        let unkept =
+            self.with_sends(|state| (!state.is_time_kept).then(|| state.progress.to_text()));
+        if let Some((requests, key)) = self.sends().requests.as_ref().zip(self.idempotency_key())
+            && let Some(progress) = unkept.flatten().flatten()
+        {
+            Box::pin(requests.write(key, progress)).await?;
+            self.with_sends(|state| state.is_time_kept = true);
+        }
         Ok(())
     }
 
@@ -184,7 +208,7 @@ impl Context {
         let (number, time) = self.with_sends(|state| {
             let count = state.counts.entry(content).or_default();
             *count += 1;
-            (*count - 1, state.progress.time)
+            (*count - 1, if state.is_time_kept { state.progress.time } else { 0 })
         })?;
         let key = derived_id([&content.as_bytes()[..], &number.to_be_bytes()[..]]);
         Some(Outgoing { context: self.clone(), content, number: Some(number), key, time })

@@ -5,8 +5,8 @@ use std::{borrow::Cow, error::Error, fmt, io, iter::successors, ops::Deref, time
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DomainError, ErrorClass, PublishError, RpcError, SagaEnded, SagaError, StreamError, class_of,
-    codes,
+    DomainError, EarlierRuns, ErrorClass, PublishError, RpcError, SagaEnded, SagaError,
+    StreamError, class_of, codes,
     domain::Detail,
     fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
     source::Source,
@@ -35,6 +35,8 @@ pub struct HandlerError {
     /// Whether a service is at fault although the class blames the input. Stored tasks and sagas keep it for HTTP clients.
     #[serde(default, rename = "internal", skip_serializing_if = "std::ops::Not::not")]
     is_internal: bool,
+    #[serde(default, skip_serializing_if = "EarlierRuns::is_none")]
+    earlier_runs: EarlierRuns,
     /// Not stored, because work that has ended with this error no longer waits.
     #[serde(skip)]
     is_outage: bool,
@@ -43,14 +45,22 @@ pub struct HandlerError {
     #[serde(skip)]
     source: Source,
     #[serde(skip)]
-    is_released: bool,
-    #[serde(skip)]
-    is_unhandled: bool,
+    handling: Handling,
     #[serde(skip)]
     is_postponed: bool,
     /// A larger type would make Clippy report the size of many results.
     #[serde(skip)]
     retries: u16,
+}
+
+/// How far the message of an error has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Handling {
+    #[default]
+    Begun,
+    /// It has returned to its queue.
+    Released,
+    NotBegun,
 }
 
 impl HandlerError {
@@ -65,8 +75,8 @@ impl HandlerError {
             is_outage: false,
             detail: None,
             source: Source::default(),
-            is_released: false,
-            is_unhandled: false,
+            handling: Handling::Begun,
+            earlier_runs: EarlierRuns::None,
             is_postponed: false,
             retries: 0,
         }
@@ -176,7 +186,29 @@ impl HandlerError {
     /// Returns what is stored of this error, with a code and a message that `shorten` has cut.
     pub(crate) fn abridged(&self, shorten: impl Fn(&str) -> String) -> Self {
         let error = Self::new(self.class, shorten(&self.message)).with_code(shorten(&self.code));
-        Self { is_internal: self.is_internal, ..error }
+        Self { is_internal: self.is_internal, earlier_runs: self.earlier_runs, ..error }
+    }
+
+    pub(crate) const fn earlier_runs(&self) -> EarlierRuns {
+        self.earlier_runs
+    }
+
+    pub(crate) fn after(self, runs: EarlierRuns) -> Self {
+        Self { earlier_runs: self.earlier_runs.max(runs), ..self }
+    }
+
+    /// For the testkit: marks the error of a step that has failed before.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_failed_run(self) -> Self {
+        self.after(EarlierRuns::Failed)
+    }
+
+    /// For the testkit: whether it rejects a step that has not run before. Such a step needs no undo.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rules_out_effects(&self) -> bool {
+        self.class == ErrorClass::Rejected && self.earlier_runs.is_none()
     }
 
     /// Adds a sentence to the message.
@@ -219,7 +251,7 @@ impl HandlerError {
     pub(crate) fn released() -> Self {
         let message = "a middleware returned the message to its queue";
         let mut error = Self::new(ErrorClass::Cancelled, message).with_code(codes::RELEASED);
-        error.is_released = true;
+        error.handling = Handling::Released;
         error
     }
 
@@ -232,16 +264,16 @@ impl HandlerError {
     pub(crate) fn expired() -> Self {
         let error =
             Self::new(ErrorClass::DeadlineExceeded, "the task expired before a worker started it");
-        Self { is_unhandled: true, ..error.with_code(codes::EXPIRED) }
+        Self { handling: Handling::NotBegun, ..error.with_code(codes::EXPIRED) }
     }
 
     pub(crate) fn is_expired(&self) -> bool {
-        self.is_unhandled && self.code() == codes::EXPIRED
+        self.handling == Handling::NotBegun && self.code() == codes::EXPIRED
     }
 
     pub(crate) fn not_handled(message: impl Into<Cow<'static, str>>) -> Self {
         let mut error = Self::new(ErrorClass::Throttled, message).with_code(codes::NOT_HANDLED);
-        error.is_unhandled = true;
+        error.handling = Handling::NotBegun;
         error
     }
 
@@ -249,7 +281,7 @@ impl HandlerError {
     pub(crate) fn unreadable_entity(command: &str, cause: &(dyn Error + 'static)) -> Self {
         let why = format!("{} {}", Self::unreadable_entity_prefix(command), chain(cause));
         let error = Self::new(ErrorClass::Unavailable, why).with_code(codes::UNREADABLE_ENTITY);
-        Self { is_unhandled: true, ..error }
+        Self { handling: Handling::NotBegun, ..error }
     }
 
     /// It distinguishes the refusal of this command from one that its handler has passed on.
@@ -333,7 +365,7 @@ impl HandlerError {
     /// Whether a middleware [returned](crate::Next::release) the message to its queue.
     #[must_use]
     pub const fn is_released(&self) -> bool {
-        self.is_released
+        matches!(self.handling, Handling::Released)
     }
 
     /// The delay of a message that is [postponed](Self::postpone). Middleware should not count it as a failure.
@@ -374,7 +406,7 @@ impl HandlerError {
 
     /// Whether a middleware prevented the handler from running.
     pub(crate) const fn is_unhandled(&self) -> bool {
-        self.is_released || self.is_unhandled
+        !matches!(self.handling, Handling::Begun)
     }
 
     pub(crate) fn after_retries(mut self, retries: u32) -> Self {

@@ -37,6 +37,7 @@
 mod class;
 pub mod codes;
 mod domain;
+mod earlier_runs;
 mod fault;
 mod handler;
 mod http;
@@ -59,6 +60,7 @@ pub use self::{
     stream::StreamError,
 };
 pub(crate) use self::{
+    earlier_runs::EarlierRuns,
     fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
     saga::{HELD, SagaEnded},
     text::{shorten, truncate},

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Claim, ClaimStatus, StoredReply, Withdrawal};
+use crate::error::EarlierRuns;
 
 /// A time that is further in the future comes from a wrong clock.
 const MAX_SKEW: Duration = Duration::from_secs(60);
@@ -110,10 +111,15 @@ impl KeyState {
     pub(crate) fn complete(
         state: &mut Option<Self>,
         claim: &Claim,
-        reply: Option<StoredReply>,
+        mut reply: Option<StoredReply>,
         now: Duration,
     ) {
         if state.as_ref().is_none_or(|state| state.obstacle(claim, now).is_none()) {
+            if let (Some(reply), Some(Self { result: Some((KeyResult::Failed, _)), .. })) =
+                (&mut reply, &*state)
+            {
+                EarlierRuns::Failed.add_to(&mut reply.headers);
+            }
             let result = Some((KeyResult::Completed(reply.map(Box::new)), now));
             let is_atomic = claim.is_atomic && state.as_ref().is_some_and(|state| state.is_atomic);
             *state = Some(Self {
@@ -185,6 +191,11 @@ impl KeyState {
                 }
                 // A commit that is still on its way expects the key as it is, and so conflicts with the withdrawal.
                 _ if state.is_atomic => Withdrawal::Unhandled,
+                Some((KeyResult::Completed(Some(reply)), _))
+                    if EarlierRuns::of_reply(&reply.headers) != EarlierRuns::Failed =>
+                {
+                    Withdrawal::Refused
+                }
                 _ => Withdrawal::Failed,
             },
         };
@@ -231,7 +242,14 @@ mod tests {
     }
 
     fn completed(headers: Headers) -> Option<KeyState> {
-        let mut state = None;
+        complete(None, headers)
+    }
+
+    fn after_failure(headers: Headers) -> Option<KeyState> {
+        complete(released(true), headers)
+    }
+
+    fn complete(mut state: Option<KeyState>, headers: Headers) -> Option<KeyState> {
         let reply = StoredReply::new("application/json", Bytes::new(), headers);
         KeyState::complete(&mut state, &claim(1), Some(reply), NOW);
         state
@@ -256,7 +274,9 @@ mod tests {
             (released(false), Withdrawal::Unhandled),
             (released(true), Withdrawal::Failed),
             (completed(Headers::new()), Withdrawal::Handled),
-            (completed(error("NOT_FOUND")), Withdrawal::Failed),
+            (completed(error("NOT_FOUND")), Withdrawal::Refused),
+            (after_failure(error("NOT_FOUND")), Withdrawal::Failed),
+            (after_failure(error("REJECTED")), Withdrawal::Failed),
         ] {
             for _ in 0..2 {
                 assert_eq!(KeyState::withdraw(&mut state, NOW), expected);

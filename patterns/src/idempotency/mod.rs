@@ -30,6 +30,7 @@ mod guard;
 mod in_memory;
 mod joins;
 mod key_state;
+mod reaches;
 mod steps;
 mod stored_key;
 
@@ -45,7 +46,8 @@ pub use self::{durable::DurableIdempotencyStore, in_memory::InMemoryIdempotencyS
 pub(crate) use self::{
     guard::{ClaimGuard, LEASE, withdraw},
     key_state::KeyState,
-    steps::run_step,
+    reaches::{Reaches, StepHandler},
+    steps::{Ending, run_step},
     stored_key::StoredKey,
 };
 #[doc(hidden)]
@@ -54,7 +56,7 @@ pub use self::{
     steps::{before_send, is_noticed_by_undo},
 };
 use crate::{
-    error::{ErrorClass, HandlerError},
+    error::{EarlierRuns, ErrorClass, HandlerError},
     message::{derived_id, headers},
     store::{Store, Tenant},
 };
@@ -186,12 +188,14 @@ pub enum ClaimStatus {
 pub enum Withdrawal {
     /// A handler has claimed the key. Nothing was changed.
     InProgress,
-    /// No handler has run, or it has rejected the request, or it is known to have failed without an effect.
+    /// No handler has run, or the first one has rejected the request, or each is known to have failed without an effect.
     Unhandled,
     /// A handler has succeeded, or may have.
     Handled,
-    /// Each handler has failed or crashed, and may have done a part of its work.
+    /// None has succeeded. One has failed or crashed, and may have done a part of its work.
     Failed,
+    /// A handler has returned an error that is not retried, and none has failed or crashed before.
+    Refused,
 }
 
 /// A hash that identifies a request, message or task. Clients choose keys of any length; stores
@@ -236,9 +240,10 @@ impl StoredReply {
         self.headers.get(headers::ERROR_CLASS).is_some()
     }
 
-    /// Whether the handler has stated that it has done nothing.
+    /// Whether the only handler that has run has stated that it has done nothing.
     fn is_rejection(&self) -> bool {
         let class = self.headers.get(headers::ERROR_CLASS).and_then(HeaderValue::as_text);
         class == Some(ErrorClass::Rejected.as_str())
+            && EarlierRuns::of_reply(&self.headers).is_none()
     }
 }

@@ -1,34 +1,80 @@
 //! Runs the steps and undos of sagas under the watch of [`step_saves`].
 
+use futures_util::future::try_join_all;
 use postrider_core::{Env, Result};
+use serde::{Deserialize, Serialize};
+
+use super::StepHandler;
 
 use crate::{
-    error::{HandlerError, codes},
+    error::{EarlierRuns, ErrorClass, HandlerError, codes},
     message::{derived_id, headers},
     store::{
-        Aftermath, Changes, HandlerReach, ItemChange, Reach, Store, kinds,
+        Aftermath, Changes, ItemChange, Reach, Store, kinds,
         step_saves::{self, Role},
     },
 };
 
+/// How a step has ended without a success.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Ending {
+    /// The handler has stated that its last run has done nothing. Earlier ones were [orderly](EarlierRuns::Orderly).
+    Rejected,
+    /// The handler has refused the step, and is assumed to have written nothing of its own before that.
+    Refused,
+    RefusedAfterFailure,
+    Failed,
+}
+
+impl Ending {
+    /// Returns that of a step that has been refused with this error.
+    pub(crate) fn of_refusal(error: &HandlerError) -> Self {
+        if error.class() == ErrorClass::Rejected { Self::Rejected } else { Self::Refused }
+    }
+
+    pub(crate) const fn after(self, runs: EarlierRuns) -> Self {
+        match (self, runs) {
+            (Self::Rejected | Self::Refused, EarlierRuns::Failed) => Self::RefusedAfterFailure,
+            _ => self,
+        }
+    }
+
+    /// Returns the aftermath of a step that has saved nothing through Postrider.
+    pub(crate) const fn without_saves(self, reach: Reach) -> Aftermath {
+        match (self, reach) {
+            (Self::Rejected | Self::Refused, _) | (_, Reach::Commits) => Aftermath::Unsaved,
+
+            _ => Aftermath::Unknown,
+        }
+    }
+}
+
 impl Aftermath {
-    /// Returns that of a step whose handler has run, without a stored success. A handler refuses before it has other effects.
+    /// Returns that of a step without a stored success. One of `handlers` has run it.
     pub(crate) async fn of_failure(
         store: &dyn Store,
         step_key: &str,
-        reach: Reach,
-        was_refused: bool,
+        handlers: &[StepHandler],
+        ending: Ending,
     ) -> Result<Self> {
-        let is_marked = store.item(kinds::IDEMPOTENCY_KEY, &mark_key(step_key)).await?.is_some();
-        let sends = sends_key(&mark_key(step_key));
-        Ok(match reach {
-            _ if is_marked => Self::Done,
+        let has =
+            async |key: &str| Result::Ok(store.item(kinds::IDEMPOTENCY_KEY, key).await?.is_some());
+        let mark = mark_key(step_key);
+        Ok(if has(&mark).await? {
+            Self::Done
+        } else if has(&sends_key(&mark)).await? {
             // Another handler may have saved for it.
-            _ if store.item(kinds::IDEMPOTENCY_KEY, &sends).await?.is_some() => Self::Unknown,
-            _ if was_refused => Self::Unsaved,
-            Reach::Commits => Self::Unsaved,
-            Reach::Unknown => Self::Unknown,
-            Reach::Outside => Self::Done,
+            Self::Unknown
+        } else if ending == Ending::Rejected
+            && !handlers.is_empty()
+            && handlers.iter().all(|it| it.only_commits())
+        {
+            Self::Nothing
+        } else {
+            let reaches = try_join_all(handlers.iter().map(|it| it.reach(store))).await?;
+            let reach = reaches.into_iter().reduce(|a, b| if a == b { a } else { Reach::Unknown });
+            ending.without_saves(reach.unwrap_or_default())
         })
     }
 
@@ -60,9 +106,9 @@ fn sends_key(mark_key: &str) -> String {
     derived_id(["sends of a step", mark_key].map(str::as_bytes)).to_string()
 }
 
-/// For the crate `postrider`: call it before a handler sends a command or a task outside a commit, whose handler could save for it.
+/// For the crate `postrider`: call it before a handler sends a command or a task outside a commit. The receiver could save on its behalf.
 ///
-/// In a step, it records that in `store`. In an undo that must not save, it returns the header that binds the other handler too.
+/// In a step, this records the send in `store`. In an undo that must not save, it returns a header that forbids the receiver to save.
 ///
 /// # Errors
 ///
@@ -83,19 +129,15 @@ pub async fn before_send(
     }
 }
 
-/// Runs one attempt of a step, and marks what it saves. `reach` learns whether the handler commits with its result.
-pub(crate) async fn run_step<F: Future>(
+/// Runs one attempt of a step, and marks what it saves. Also returns whether it has prepared its result for a commit.
+pub(crate) async fn run_step<T>(
     key: &str,
     env: &Env,
-    reach: Option<&HandlerReach>,
-    step: F,
-) -> F::Output {
-    let (output, has_result) =
-        step_saves::watch(Role::Step(mark_key(key), env.clone()), step).await;
-    if let Some(reach) = reach.filter(|_| has_result) {
-        reach.note_commit_with_result();
-    }
-    output
+    step: impl Future<Output = Result<T, HandlerError>>,
+) -> (Result<T, HandlerError>, bool) {
+    let watched = step_saves::watch(Role::Step(mark_key(key), env.clone()), step);
+    let ((outcome, has_prepared_result), repeats) = EarlierRuns::noted_in(watched).await;
+    (outcome.map_err(|error| error.after(repeats)), has_prepared_result)
 }
 
 /// For the testkit: commits as the step of a saga would, and returns whether its undo would notice that.
@@ -106,6 +148,6 @@ pub(crate) async fn run_step<F: Future>(
 pub async fn is_noticed_by_undo(store: &dyn Store, changes: Changes) -> Result<bool> {
     let env = Env::system();
     let key = env.new_id().to_string();
-    run_step(&key, &env, None, store.commit(changes)).await?;
-    Ok(Aftermath::of_failure(store, &key, Reach::Commits, false).await? == Aftermath::Done)
+    step_saves::watch(Role::Step(mark_key(&key), env), store.commit(changes)).await.0?;
+    Ok(Aftermath::of_failure(store, &key, &[], Ending::Failed).await? == Aftermath::Done)
 }

@@ -47,7 +47,7 @@ pub(super) fn queue_lacks(
         );
         return refuse("queue", name, why);
     }
-    // Only the queues of workers have both. A worker can shorten the time of its queue, but not prolong it.
+    // Only task queues have both. A worker can enforce a shorter time to live than its queue's, but no longer one.
     let has_own_ttl = wanted.dead_letter.is_some() && wanted.message_ttl.is_some();
     if let Some((own, kept)) = wanted.message_ttl.zip(found.message_ttl)
         && has_own_ttl

@@ -120,7 +120,7 @@ pub(crate) fn if_permitted<T>(
     }
 }
 
-/// Returns a queue that would dead-letter at least once as it is without that. It is still the pattern's own.
+/// Returns the queue without at-least-once dead-lettering. An existing queue in that form also counts as the pattern's own.
 fn at_most_once(queue: &Queue) -> Option<Queue> {
     queue.at_least_once_dead_letters.then(|| {
         let mut plain = queue.clone().with_overflow(Overflow::DropHead);

@@ -89,10 +89,12 @@ pub(crate) const UNIQUE_CHAIN: &str = "postrider-unique-chain";
 pub const AGGREGATE_ID: &str = "postrider-aggregate-id";
 /// In a kept command that keeps its order: a hash of its entity.
 pub const LINE: &str = "postrider-line";
-/// In a request or a task that is a step or an undo: the ID of its saga.
+/// In a request or a task that is a step or an undo, or that was sent for one: the ID of its saga.
 pub const SAGA_ID: &str = "postrider-saga-id";
 /// In an undo that must save nothing: `unsaved` if its step has saved nothing, or `unknown`.
 pub const UNDONE_STEP: &str = "postrider-undone-step";
+/// In an error reply: `orderly` or `failed`, if a handler may have run for the same request before.
+pub const EARLIER_RUNS: &str = "postrider-earlier-runs";
 /// In a kept command: its metadata, as the text of JSON.
 pub const METADATA: &str = "postrider-metadata";
 /// In a debounced task: the hash of its key, and a number that is higher in later tasks with that key.

@@ -92,6 +92,7 @@ pub(super) fn with_error_headers(
     error: &HandlerError,
 ) -> Message {
     message.headers.set(headers::ERROR_CLASS, error.class().as_str());
+    error.earlier_runs().add_to(&mut message.headers);
     match error.detail().map(|detail| detail.header(codec)) {
         Some(Ok(detail)) => message.headers.set(headers::ERROR_DETAIL, detail),
         Some(Err(failed)) => {

@@ -3,7 +3,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Request;
-use crate::{idempotency::IdempotencyKey, store::Aftermath};
+use crate::{
+    idempotency::{Ending, IdempotencyKey},
+    store::Aftermath,
+};
 
 /// The request of [`RpcClient::withdraw`](super::RpcClient::withdraw), which all servers of calls and commands handle.
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,9 +20,9 @@ pub(super) struct Withdraw {
     /// The longest time since the call. The server may have forgotten an old one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) age_ms: Option<u64>,
-    /// Set by a saga, which needs the [`Aftermath`]: whether the call has ended with a refusal.
+    /// Set by a saga, which needs the [`Aftermath`]: how the last run of the call has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) was_refused: Option<bool>,
+    pub(super) ending: Option<Ending>,
 }
 
 /// The step of a saga that a withdrawal concerns.
@@ -27,7 +30,7 @@ pub(super) struct Withdraw {
 pub(crate) struct FailedStep {
     /// The longest time since its call.
     pub(crate) age: Duration,
-    pub(crate) was_refused: bool,
+    pub(crate) ending: Ending,
 }
 
 impl Withdraw {
@@ -37,7 +40,7 @@ impl Withdraw {
             method: method.to_owned(),
             key: key.to_owned(),
             age_ms: step.and_then(|step| step.age.as_millis().try_into().ok()),
-            was_refused: step.map(|step| step.was_refused),
+            ending: step.map(|step| step.ending),
         }
     }
 }

@@ -102,7 +102,7 @@ pub(crate) use self::{
     outbox_backlog::outbox_backlog,
     pages::{Pages, Scan, visit_items},
     stall::{lease_holds_until, leases_end},
-    step_saves::{Aftermath, HandlerReach},
+    step_saves::Aftermath,
     stranded::stranded,
     takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
     tally::{Counting, sagas_up_to_many},

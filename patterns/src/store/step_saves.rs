@@ -36,32 +36,15 @@ tokio::task_local! {
 pub enum Reach {
     /// Only in what it commits through Postrider.
     Commits,
-    /// It may write its own tables without Postrider.
+    /// Perhaps also in its own tables, or in an external system.
     #[default]
     Unknown,
-    /// It cannot commit with its result. So its undo must find out by itself what there is to take back.
+    /// It cannot commit with its result.
     Outside,
 }
 
-/// The [`Reach`] of one handler. Clones share what they learn.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct HandlerReach {
-    pub(crate) declared: Reach,
-    commits_with_result: Arc<AtomicBool>,
-}
-
-impl HandlerReach {
-    pub(crate) fn get(&self) -> Reach {
-        if self.commits_with_result.load(Relaxed) { Reach::Commits } else { self.declared }
-    }
-
-    pub(crate) fn note_commit_with_result(&self) {
-        self.commits_with_result.store(true, Relaxed);
-    }
-}
-
-/// What a step has left for its undo.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// What a step has left for its undo, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Aftermath {
     /// It needs no undo.

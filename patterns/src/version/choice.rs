@@ -8,7 +8,7 @@ use std::{
 use super::{Tolerance, Versions, versions::names};
 use crate::{
     codec::{CodecError, Limits, Payload},
-    store::HandlerReach,
+    store::Reach,
 };
 
 /// The data of a message, with what selects its handler.
@@ -32,7 +32,7 @@ pub(crate) struct Accepts {
     pub(crate) has_entity: bool,
     /// Whether the handler commits all its effects together with its reply.
     pub(crate) is_atomic: bool,
-    pub(crate) reach: HandlerReach,
+    pub(crate) reach: Reach,
     trial: Trial,
     has_encoding: OnceLock<bool>,
 }
@@ -59,7 +59,7 @@ impl Accepts {
             known,
             has_entity: false,
             is_atomic: false,
-            reach: HandlerReach::default(),
+            reach: Reach::default(),
             trial,
             has_encoding,
         }

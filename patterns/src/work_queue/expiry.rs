@@ -63,7 +63,7 @@ impl Expiry {
 
     /// Counts the wait in a queue that has not limited it.
     fn by_date(&self, message: &Message, env: &Env) -> Option<Instant> {
-        // A copy has its end already.
+        // A retried or postponed copy already has its deadline in a header.
         let ttl =
             self.unenforced_ttl.filter(|_| message.headers.get(headers::START_BY).is_none())?;
         let ready = message.headers.get(headers::READY_AT).and_then(HeaderValue::as_int);

@@ -4,7 +4,7 @@ use postrider_core::Result;
 use serde::Serialize;
 
 use super::{SubmitOptions, queue::Inner};
-use crate::consumer::Outgoing;
+use crate::consumer::{Context, Outgoing};
 
 impl Inner {
     /// Gives a task of a handler its ID. A key that is checked at the submission decides by itself what is a duplicate.
@@ -17,7 +17,7 @@ impl Inner {
         let Some(cause) = options.cause.as_ref().filter(|_| options.merge.is_none()) else {
             return Ok(None);
         };
-        cause.recall_sends().await?;
+        recall(cause, options).await?;
         let outgoing = cause.outgoing(&self.content_of(target, params, options));
         options.derived_id = outgoing.as_ref().map(Outgoing::id);
         Ok(outgoing)
@@ -34,4 +34,9 @@ impl Inner {
         let SubmitOptions { id, unique, headers, .. } = options;
         ("task", self.tenant.as_str(), queue, task_type, id, unique, headers, params)
     }
+}
+
+/// Reads what earlier runs of the handler have sent, before it submits a task with these options.
+pub(super) async fn recall(cause: &Context, options: &SubmitOptions) -> Result<()> {
+    if options.retention.is_some() { cause.keep_time().await } else { cause.recall_sends().await }
 }

@@ -278,7 +278,8 @@ impl SubmitOptions {
         self.id.as_ref().map_or(Ok(()), |_| Err(Error::new(ErrorKind::Invalid, "submit", why)))
     }
 
-    /// Sets [`cause`](Self::cause) for the causation ID and correlation ID. A retry of that handler does not submit the task again.
+    /// Sets [`cause`](Self::cause) for the causation ID and correlation ID. A retry of that handler does not submit the task again,
+    /// unless it submits it for a [handle](super::TaskHandle).
     #[must_use]
     pub fn caused_by(mut self, context: &Context) -> Self {
         self.cause = Some(context.clone());

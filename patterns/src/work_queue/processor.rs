@@ -30,11 +30,11 @@ use crate::{
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
-    idempotency::{ClaimGuard, IdempotencyStore, LEASE, run_step},
+    idempotency::{ClaimGuard, IdempotencyStore, LEASE, Reaches, StepHandler, run_step},
     message::{derived_id, headers},
     middleware::complete_key,
-    store::{Aftermath, HandlerReach, LEASE_RECOVERY},
-    version::{HandlerTable, Labelled},
+    store::{Aftermath, LEASE_RECOVERY},
+    version::{Accepts, HandlerTable, Labelled},
 };
 
 pub(super) struct TaskProcessor {
@@ -58,6 +58,7 @@ pub(super) struct TaskProcessor {
     pub(super) turns: Option<Turns>,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
     pub(super) held_keys: HeldKeys,
+    pub(super) reaches: Reaches,
     pub(super) queue_watch: QueueWatch,
 
     pub(super) _listening: DropGuard,
@@ -68,7 +69,8 @@ struct Admitted<'a> {
     /// As a decoder has read it, if there is one.
     envelope: Option<Arc<Envelope>>,
     handler: &'a Handler,
-    reach: &'a HandlerReach,
+    /// Set for the step of a saga.
+    step: Option<StepHandler>,
     params: Params,
     listeners: Listeners<'a>,
     /// Its unique key.
@@ -98,7 +100,7 @@ impl TaskProcessor {
                 return Disposition::Release;
             }
         }
-        let Admitted { envelope, handler, reach, params, listeners, mut claim, held: _held } =
+        let Admitted { envelope, handler, step, params, listeners, mut claim, held: _held } =
             match self.admit(received).await {
                 Ok(task) => task,
                 Err(disposition) => return self.not_started(received, disposition),
@@ -130,15 +132,19 @@ impl TaskProcessor {
                         let handling = chain::within(envelope, handler(options, own));
                         return Box::pin(aftermath.undo(handling)).await;
                     }
-                    match own.message_id().filter(|id| step_task::is_step(id)) {
+                    match own.message_id().zip(step) {
                         // Boxed, because this future is part of that of each delivery.
-                        Some(id) => {
-                            Box::pin(run_step(
-                                id,
-                                own.env(),
-                                Some(reach),
-                                chain::within(envelope, handler(options, own.clone())),
-                            ))
+                        Some((id, step)) => {
+                            Box::pin(async {
+                                let handling =
+                                    chain::within(envelope, handler(options, own.clone()));
+                                let (outcome, has_prepared_result) =
+                                    run_step(id, own.env(), handling).await;
+                                self.reaches
+                                    .learn(step, has_prepared_result, outcome.is_ok())
+                                    .await;
+                                outcome
+                            })
                             .await
                         }
                         None => chain::within(envelope, handler(options, own)).await,
@@ -198,8 +204,13 @@ impl TaskProcessor {
             None => None,
         };
         let params = Params { codec, version, decoded, limits: self.limits };
-        let (first_name, handler, reach) =
+        let (accepts, handler) =
             self.handler(Labelled { name, version, data: params.data(message) })?;
+        let first_name = accepts.first_name();
+        let is_step = message.message_id.as_deref().is_some_and(step_task::is_step);
+        let step = is_step.then(|| {
+            StepHandler::new(accepts.reach, ["task", &self.queue, first_name], accepts.version)
+        });
         let reporter = self.reporter(message, foreign.as_ref(), info, codec);
         let mut listeners = Listeners { reporter, stored: None, counters: &self.counters };
         let key = key_of(message).map(|key| self.key_within_type(first_name, key));
@@ -209,7 +220,7 @@ impl TaskProcessor {
                 let beginning = recorder.begin(
                     message,
                     info,
-                    (codec, submitted, first_name, reach.get()),
+                    (codec, submitted, first_name, step),
                     received,
                     wait,
                 );
@@ -236,7 +247,7 @@ impl TaskProcessor {
             Some(Box::new(self.held_keys.hold(key.as_deref()?, id, Link::of(message))))
         });
         let envelope = foreign.map(|it| it.envelope);
-        Ok(Admitted { envelope, handler, reach, params, listeners, claim, held })
+        Ok(Admitted { envelope, handler, step, params, listeners, claim, held })
     }
 
     pub(super) fn head<'a>(
@@ -276,12 +287,9 @@ impl TaskProcessor {
         }
     }
 
-    /// Also returns the first name that the type of the task has had.
-    fn handler(&self, task: Labelled<'_>) -> Result<(&str, &Handler, &HandlerReach), Disposition> {
+    fn handler(&self, task: Labelled<'_>) -> Result<(&Accepts, &Handler), Disposition> {
         match self.handlers.select(task, &self.counters.tolerance) {
-            Ok(Some((accepts, registered))) => {
-                Ok((accepts.first_name(), &registered.handler, &accepts.reach))
-            }
+            Ok(Some((accepts, registered))) => Ok((accepts, &registered.handler)),
             Ok(None) => Err(unknown_type(task.name, "")),
             Err(error) => Err(Disposition::NoHandler(HandlerError::undecodable(&error))),
         }
@@ -380,7 +388,7 @@ impl TaskProcessor {
             // A task without a time would never be older than the lease.
             Err(Refusal::Leased) if submitted.is_some() => {
                 let mark = self.cancellation_mark(message, info);
-                // An earlier attempt may have submitted the task that has the lease. Only the end of that one shows its chain.
+                // The lease may belong to this task's successor. The store shows that only after its end, so wait.
                 let may_be_relative = link.is_successor() || info.attempt > 1;
                 let twin = self.has_live_twin((key, &link), age, mark);
                 Err(if !may_be_relative && Box::pin(twin).await {

@@ -268,7 +268,7 @@ impl WorkQueue {
         self.inner.queues.declare(T::QUEUE).await?;
         let (inner, cause) = (&*self.inner, options.cause.as_ref());
         if let Some(cause) = cause {
-            cause.recall_sends().await?;
+            super::once::recall(cause, &options).await?;
         }
         let contents = tasks.iter().map(|it| inner.content_of((T::QUEUE, T::TYPE), *it, &options));
         let bulk = Bulk::new(cause, contents, || random_id(inner.transport.env()));

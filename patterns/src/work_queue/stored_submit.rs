@@ -9,7 +9,9 @@ use super::{
     SubmitOptions, Task, Tasks, WorkQueue,
     options::Merge,
     queue::Inner,
-    stored::{Direct, Dispatch, Merger, Recorder, Submission, SubmissionKey, line_of, postpone},
+    stored::{
+        Direct, Dispatch, Merger, Recorder, Source, Submission, SubmissionKey, line_of, postpone,
+    },
 };
 use crate::{
     background::Backoff,
@@ -115,6 +117,9 @@ impl WorkQueue {
         command: &T,
         mut options: SubmitOptions,
     ) -> Result<MessageId, PublishError> {
+        if let Some(cause) = &options.cause {
+            cause.keep_time().await?;
+        }
         let outgoing = self.inner.outgoing((T::QUEUE, T::TYPE), command, &mut options).await?;
         let is_derived = outgoing.is_some() && options.id.is_none();
         let (id, changes) = self.outbox_in_line(entity_type, entity_id, command, options).await?;
@@ -203,9 +208,13 @@ impl Inner {
                 // Only an earlier run of the same handler can have taken an ID that nothing has chosen.
                 Err(error) if is_conflict(&error) && options.id.is_none() => {
                     for task in part.chunks(1) {
-                        match Box::pin(self.dispatch(name, task, None)).await {
-                            Err(error) if !is_conflict(&error) => return Err(error),
-                            _ => {}
+                        let Err(error) = Box::pin(self.dispatch(name, task, None)).await else {
+                            continue;
+                        };
+                        // Middleware can refuse with the same kind of error.
+                        let id = task[0].message.message_id.as_deref().unwrap_or_default();
+                        if !(is_conflict(&error) && self.stored_tasks()?.has_id(id).await?) {
+                            return Err(error);
                         }
                     }
                 }
@@ -243,7 +252,13 @@ impl Inner {
             let key = SubmissionKey::read(tasks, &self.tenant, &task, merge, first_name).await?;
             let earlier = match merge {
                 Merge::Debounce { times, .. } => times.submit(tasks, &lane, &key, &task).await,
-                _ if key.holder().is_some() => key.join(&task, Some(&self.publisher.inner)).await,
+                _ if key.holder().is_some() => {
+                    let (publisher, has_middleware) = (&self.publisher.inner, self.has_middleware);
+                    match key.raise(&task, Source::Submitter { publisher, has_middleware }).await {
+                        Ok(None) => key.join(&task).await,
+                        raised => raised,
+                    }
+                }
                 _ => {
                     let key = Some(key.take(id, task.delay, None)?);
                     self.dispatch(name, slice::from_ref(&task), key).await.map(|()| None)

@@ -66,7 +66,7 @@ pub(super) enum Refusal {
 pub(super) struct Age {
     /// By the time that its submitter has written.
     pub(super) claimed: Duration,
-    /// Its age if it has not waited in its queue. Set if the claimed one may be wrong, and it cannot have waited elsewhere.
+    /// Its age, assuming no wait in the queue. Set only for a first delivery that the submitter's clock has dated.
     pub(super) without_backlog: Option<Duration>,
 }
 

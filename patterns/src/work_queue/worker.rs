@@ -28,7 +28,9 @@ use crate::{
     },
     decoder::{Decoder, Decoding},
     error::HandlerError,
-    idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
+    idempotency::{
+        DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, Reaches, of_tenant,
+    },
     io::{BackgroundPublisher, Need, declare, if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
@@ -139,7 +141,7 @@ impl Worker {
     #[doc(hidden)]
     pub fn reach<T: Task>(mut self, reach: crate::store::Reach) -> Self {
         if let Some(accepts) = self.handlers.accepts_mut(T::TYPE, T::PARAMS_VERSION) {
-            accepts.reach.declared = reach;
+            accepts.reach = reach;
         }
         self
     }
@@ -502,6 +504,7 @@ impl Worker {
         });
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {
+            reaches: Reaches::new(self.store.clone(), &env),
             queue: self.queue.clone(),
             handlers: self.handlers,
             decoding: self.decoding,

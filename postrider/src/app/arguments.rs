@@ -45,9 +45,12 @@ pub struct Takes {
 }
 
 impl Takes {
-    const NOTHING: Self = Self { client: false, context: false, state: false };
+    pub(super) const NOTHING: Self = Self { client: false, context: false, state: false };
+    pub(super) const CLIENT: Self = Self { client: true, ..Self::NOTHING };
+    pub(super) const CONTEXT: Self = Self { context: true, ..Self::NOTHING };
+    pub(super) const STATE: Self = Self { state: true, ..Self::NOTHING };
 
-    const fn and(self, other: Self) -> Self {
+    pub(super) const fn and(self, other: Self) -> Self {
         Self {
             client: self.client || other.client,
             context: self.context || other.context,
@@ -63,6 +66,11 @@ impl Takes {
             Self { context: false, state: false, .. } if size_of::<H>() == 0 => Reach::Commits,
             _ => Reach::Unknown,
         }
+    }
+
+    /// As [`reach`](Self::reach), for the function of a local step. Its key stands for the context, but cannot commit.
+    pub(super) const fn local_reach<H>(self) -> Reach {
+        if self.client { self.reach::<H>() } else { Reach::Outside }
     }
 }
 
@@ -124,21 +132,21 @@ impl<T: Clone> IsState<T> for T {
 }
 
 impl<T, S: IsState<T>, C> Extract<S, C> for State<T> {
-    const TAKES: Takes = Takes { state: true, ..Takes::NOTHING };
+    const TAKES: Takes = Takes::STATE;
     fn extract(_: &Postrider, state: &S, _: &mut C) -> Self {
         Self(state.cloned())
     }
 }
 
 impl<S> Extract<S, Self> for Context {
-    const TAKES: Takes = Takes { context: true, ..Takes::NOTHING };
+    const TAKES: Takes = Takes::CONTEXT;
     fn extract(_: &Postrider, _: &S, context: &mut Self) -> Self {
         context.clone()
     }
 }
 
 impl<S, C: Scope> Extract<S, C> for Postrider {
-    const TAKES: Takes = Takes { client: true, ..Takes::NOTHING };
+    const TAKES: Takes = Takes::CLIENT;
     fn extract(post: &Self, _: &S, scope: &mut C) -> Self {
         scope.context().map_or_else(|| post.clone(), |context| post.within(context))
     }

@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     Handler, Postrider, State,
-    arguments::Argument,
+    arguments::{Argument, Takes},
     returns::{HandlerResult, Reply},
 };
 use crate::{
@@ -130,7 +130,7 @@ macro_rules! local_step {
                 let fingerprint = InputFingerprint::of(name, &input);
                 self.run(name, work(self.extension(), function, input, |value| value))
                     .with_input(fingerprint)
-                    .committing(H::Arguments::HAS_CLIENT)
+                    .committing(H::Arguments::TAKES.local_reach::<H>())
             }
         }
     };
@@ -154,7 +154,7 @@ impl<T> LocalUndo for Step<'_, Result<T, HandlerError>> {
     {
         let extension = self.extension();
         self.undo_run(work(extension, function, input, Reply::into_reply))
-            .committing_undo(H::Arguments::HAS_CLIENT)
+            .committing_undo(H::Arguments::TAKES.local_reach::<H>())
     }
 }
 
@@ -221,20 +221,21 @@ impl Scope {
     note = "it takes its input, and any of `State<S>`, `Postrider` and `StepKey`"
 )]
 pub trait StepArguments: Sized {
-    /// Other steps cannot commit their results, so the saga need not look for them in the store.
-    const HAS_CLIENT: bool = false;
+    const TAKES: Takes = Takes::NOTHING;
 
     fn extract(scope: &Scope) -> Result<Self, HandlerError>;
 }
 
 impl<T: Clone + 'static> StepArguments for State<T> {
+    const TAKES: Takes = Takes::STATE;
+
     fn extract(scope: &Scope) -> Result<Self, HandlerError> {
         scope.state().map(Self)
     }
 }
 
 impl StepArguments for Postrider {
-    const HAS_CLIENT: bool = true;
+    const TAKES: Takes = Takes::CLIENT;
 
     fn extract(scope: &Scope) -> Result<Self, HandlerError> {
         let mut post = scope.surroundings()?.post.clone();
@@ -247,6 +248,8 @@ impl StepArguments for Postrider {
 }
 
 impl StepArguments for StepKey {
+    const TAKES: Takes = Takes::CONTEXT;
+
     fn extract(scope: &Scope) -> Result<Self, HandlerError> {
         Ok(Self(scope.key.clone()))
     }
@@ -261,7 +264,7 @@ impl StepArguments for () {
 macro_rules! tuples {
     ($(($($argument:ident)+))*) => {$(
         impl<$($argument: StepArguments),+> StepArguments for ($($argument,)+) {
-            const HAS_CLIENT: bool = $($argument::HAS_CLIENT)||+;
+            const TAKES: Takes = Takes::NOTHING$(.and($argument::TAKES))+;
 
             fn extract(scope: &Scope) -> Result<Self, HandlerError> {
                 Ok(($($argument::extract(scope)?,)+))

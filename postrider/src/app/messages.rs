@@ -6,6 +6,7 @@ use super::{Postrider, TaskId};
 use crate::{
     CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
     RpcError, SubmitOptions, Task,
+    core::Headers,
     error::SagaError,
     message::{MessageId, headers},
     pubsub::EventSet,
@@ -348,7 +349,16 @@ impl Postrider {
         crate::idempotency::before_send(self.store_if_any()).await
     }
 
+    /// Names the saga in a call or a task that is sent for one of its steps.
+    pub(super) fn name_saga(&self, sent: &mut Headers) {
+        let saga = self.cause.as_ref().and_then(|it| it.message().headers.get(headers::SAGA_ID));
+        if let Some(saga) = saga {
+            sent.set(headers::SAGA_ID, saga.clone());
+        }
+    }
+
     fn nested(&self, mut options: CallOptions) -> CallOptions {
+        self.name_saga(&mut options.headers);
         options.parent = options.parent.or_else(|| self.cause.clone());
         options
     }

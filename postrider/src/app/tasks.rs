@@ -196,7 +196,6 @@ impl Postrider {
         self.tasks().await?.replace(id, task).await
     }
 
-    /// Call it before the work queue is opened, which can wait for the broker.
     /// As [`caused`](Self::caused), for a task outside a commit.
     pub(super) async fn sent_now(&self, options: SubmitOptions) -> Result<SubmitOptions> {
         Ok(match self.before_send().await? {
@@ -205,8 +204,10 @@ impl Postrider {
         })
     }
 
+    /// Call it before the work queue is opened, which can wait for the broker.
     pub(super) fn caused(&self, mut options: SubmitOptions) -> SubmitOptions {
         options.cause = options.cause.or_else(|| self.cause.clone());
+        self.name_saga(&mut options.headers);
         match options.ttl {
             Some(_) => options.requested_at(self.transport().env().now()),
             None => options,

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use postrider_patterns::{
-    ErrorClass, HandlerError,
+    HandlerError,
     saga::{Outcome, StepId},
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -82,9 +82,11 @@ impl<S> Services<S> {
             }
             _ => {}
         }
-        let outcome = handler.apply(&mut self.state, params, key);
+        let mut outcome = handler.apply(&mut self.state, params, key);
         self.has_failed |= outcome.is_err();
-        if !self.handled.contains(&step) {
+        if self.handled.contains(&step) {
+            outcome = outcome.map_err(HandlerError::after_failed_run);
+        } else {
             self.handled.push(step);
         }
         if handler.is_idempotent {
@@ -107,7 +109,7 @@ impl<S> Services<S> {
         key: &str,
     ) -> Outcome {
         let is_needed = match self.records.insert(step, Record::Undone) {
-            Some(Record::Handled(Err(error))) => error.class() != ErrorClass::Rejected,
+            Some(Record::Handled(Err(error))) => !error.rules_out_effects(),
             Some(Record::Handled(Ok(_))) => true,
             Some(Record::Undone) => !handler.is_idempotent,
             None => !is_recorded,

@@ -34,7 +34,7 @@ use crate::{
     background::turn::allow_effect,
     codec::{Body, Codec, CodecError, Limits},
     consumer::Context,
-    error::CALL_REJECTED,
+    error::{CALL_REJECTED, EarlierRuns},
     io::{ExchangeWatch, SentRoutes, standby},
     message::{Naming, RouteKind, headers},
     rpc::{Request, RpcError, unconfirmed, wire, withdraw::Withdraw},
@@ -182,7 +182,10 @@ impl Inner {
             let reply = pin!(self.repeat_refused(call, request, decode));
             within_parent(parent, reply).instrument(operation.span()).await.flatten()
         };
-        let result = reply.and_then(|reply| decode(&reply.message, self.limits));
+        let result = reply.and_then(|reply| {
+            decode(&reply.message, self.limits)
+                .inspect_err(|_| EarlierRuns::of_reply(&reply.message.headers).note())
+        });
         operation.end(result.as_ref().err().map(|error| error.class().as_str()));
         result
     }
@@ -243,6 +246,13 @@ impl Inner {
                     if unknown.is_some() => {}
                 Err(error @ (RpcError::Transport(_) | RpcError::TooLarge { .. })) => {
                     return Err(unknown.unwrap_or(error));
+                }
+                Ok(reply)
+                    if unknown.is_some()
+                        && reply.message.headers.get(headers::ERROR_CLASS).is_some() =>
+                {
+                    EarlierRuns::Failed.note();
+                    return Ok(reply);
                 }
                 outcome => return outcome,
             }

@@ -9,7 +9,7 @@ use crate::{
     background::{CommitCount, Conflicts},
     codec::{Body, Codec},
     consumer::{CompleteKey, Context, Format, KeySource},
-    error::{ErrorClass, HandlerError, codes},
+    error::{EarlierRuns, ErrorClass, HandlerError, codes},
     idempotency::Joins,
     store::{Aftermath, Changes, step_saves},
     version,
@@ -204,6 +204,7 @@ where
             return outcome;
         }
         context.check_claim().await?;
+        EarlierRuns::Orderly.note();
         // Such a conflict is not permanent.
         let versions = context.take_entity_versions();
         if mem::replace(&mut last_versions, versions) != versions && context.deadline().is_some() {

@@ -35,7 +35,9 @@ use crate::{
         MiddlewareStack, RequestQueue, Runner, Running, Settings, request_queue,
     },
     error::HandlerError,
-    idempotency::{DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, of_tenant},
+    idempotency::{
+        DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, Reaches, of_tenant,
+    },
     io::{Need, if_permitted, keep_bound},
     message::{Naming, Route, RouteKind, check_name_part, dead_letter_topology},
     middleware::Defaults,
@@ -148,7 +150,7 @@ impl RpcServer {
     #[doc(hidden)]
     pub fn reach<R: Request>(mut self, reach: crate::store::Reach) -> Self {
         if let Some(accepts) = self.methods.accepts_mut(R::METHOD, R::PARAMS_VERSION) {
-            accepts.reach.declared = reach;
+            accepts.reach = reach;
         }
         self
     }
@@ -511,6 +513,7 @@ impl RpcServer {
             silent_callers: Arc::default(),
         };
         let process = Processor {
+            reaches: Reaches::new(store.clone(), transport.env()),
             service: self.service,
             methods: self.methods,
             replies,

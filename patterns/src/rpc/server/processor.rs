@@ -14,6 +14,7 @@ use super::{
     reply_publisher::ReplyPublisher,
     request_mark,
     stream_sender::{StreamOutcome, StreamSender},
+    withdraw::step_handler,
 };
 use crate::{
     background::query_scope,
@@ -22,10 +23,10 @@ use crate::{
         AttemptTimer, Context, Count, Disposition, FailedRequests, Format, KeySource,
         MiddlewareStack, Process, Received, catch_panic,
     },
-    error::{ErrorClass, HandlerError, codes},
+    error::{EarlierRuns, ErrorClass, HandlerError, codes},
     idempotency::{
         Claim, ClaimGuard, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore,
-        StoredReply, run_step,
+        Reaches, StoredReply, run_step,
     },
     message::headers,
     middleware::ClaimedKey,
@@ -51,6 +52,7 @@ pub(super) struct Processor {
     /// The same store, if it is durable.
     pub(super) durable_keys: Option<DurableIdempotencyStore>,
     pub(super) failed_requests: Arc<FailedRequests>,
+    pub(super) reaches: Reaches,
     pub(super) calls: Arc<ActiveCalls>,
     pub(super) instance: Instance,
     pub(super) clock_tolerance: Duration,
@@ -374,7 +376,7 @@ impl Run<'_> {
             return kept;
         }
         let reply = self.encode(outcome.as_ref());
-        // The sender cannot choose another key after the cause of a refusal is gone.
+        // A refusal under a derived key is not stored, because the sender's retry uses the same key.
         let is_derived = self.request.message.headers.get(headers::DERIVED_KEY).is_some();
         let is_final = error.is_none_or(|error| !error.class().is_retryable() && !is_derived);
         match reply {
@@ -456,12 +458,17 @@ impl Run<'_> {
         let (handling, is_atomic) = (self.call_handler(handler), self.accepts.is_atomic);
         let key = self.request.command_id.or(text(headers::IDEMPOTENCY_KEY));
         match (text(headers::UNDONE_STEP).map(Aftermath::of_header), key) {
-            // It has no other effects, and might refuse to take back what was never done.
+            // An atomic undo can only commit, and might reject because there is nothing to undo.
             (Some(aftermath), _) if is_atomic => Err(aftermath.refusal()),
             (Some(aftermath), _) => aftermath.undo(handling).await,
             (None, Some(key)) if !is_atomic => {
-                let (key, reach) = (first_key(key).unwrap_or(key), Some(&self.accepts.reach));
-                run_step(key, self.context.env(), reach, handling).await
+                let Processor { service, replies, reaches, .. } = self.server;
+                let key = first_key(key).unwrap_or(key);
+                let (outcome, has_prepared_result) =
+                    run_step(key, self.context.env(), handling).await;
+                let handler = step_handler(service, replies.bus, self.accepts);
+                reaches.learn(handler, has_prepared_result, outcome.is_ok()).await;
+                outcome
             }
             (None, _) => handling.await,
         }
@@ -518,10 +525,16 @@ impl Run<'_> {
     }
 
     async fn publish(&self, reply: Option<Message>) -> Disposition {
-        let Some(reply) = reply else { return Disposition::Ack };
+        let Some(mut reply) = reply else { return Disposition::Ack };
         if self.call.is_cancelled() {
             self.server.count(Count::Cancelled);
             return Disposition::Ack;
+        }
+        // It may have run on a server that has crashed. This guess is not stored, because the key records real crashes.
+        if self.received.info.redelivered
+            && self.request.message.headers.get(headers::SAGA_ID).is_some()
+        {
+            EarlierRuns::Failed.add_to(&mut reply.headers);
         }
         // Large replies keep their slot, which limits their memory.
         if reply.body.len() <= MAX_SMALL_REPLY_BYTES {

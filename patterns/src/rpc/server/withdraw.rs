@@ -3,16 +3,21 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use super::method::Method;
 use crate::{
     consumer::Context,
-    error::{ErrorClass, HandlerError},
-    idempotency::{IdempotencyStore, Withdrawal, withdraw},
+    error::{EarlierRuns, ErrorClass, HandlerError},
+    idempotency::{IdempotencyStore, StepHandler, Withdrawal, withdraw},
     rpc::{
         bus::Bus,
         repeats::first_key,
         withdraw::{Withdraw, WithdrawReply, command_key, request_key},
     },
-    store::{Aftermath, HandlerReach, Reach},
-    version::{HandlerTable, Versions},
+    store::Aftermath,
+    version::{Accepts, HandlerTable, Versions},
 };
+
+pub(super) fn step_handler(service: &str, bus: Option<Bus>, accepts: &Accepts) -> StepHandler {
+    let kind = if bus.is_some() { "command" } else { "request" };
+    StepHandler::new(accepts.reach, [kind, service, accepts.first_name()], accepts.version)
+}
 
 /// Returns the method that withdraws requests to a service.
 ///
@@ -26,8 +31,9 @@ pub(super) fn method(
 ) -> Method {
     let describe = |name: &str| {
         let (accepts, _) = methods.named(name).next()?;
-        let reaches: Vec<_> = methods.named(name).map(|(it, _)| it.reach.clone()).collect();
-        Some((name.to_owned(), (accepts.first_name().to_owned(), reaches)))
+        let handlers: Vec<_> =
+            methods.named(name).map(|(it, _)| step_handler(&service, bus, it)).collect();
+        Some((name.to_owned(), (accepts.first_name().to_owned(), handlers)))
     };
     let known: HashMap<_, _> = methods.names().filter_map(describe).collect();
     Method::unary(Versions::of_request(), move |request: Withdraw, context: Context| {
@@ -37,9 +43,7 @@ pub(super) fn method(
             None => request_key(&service, method, &request.caller, &request.key),
             Some(_) => command_key(&service, method, &request.key),
         };
-        // The handlers of several versions may differ.
-        let reaches = known.into_iter().flat_map(|(_, all)| all).map(HandlerReach::get);
-        let reach = reaches.reduce(|a, b| if a == b { a } else { Reach::Unknown });
+        let handlers = known.map(|(_, handlers)| handlers.clone()).unwrap_or_default();
         let store = Arc::clone(&store);
         async move {
             let withdrawing = context.cancellation().run_until_cancelled(withdraw(&*store, key));
@@ -52,9 +56,8 @@ pub(super) fn method(
                            withdraw requests; set RpcServer::idempotent_with";
                 return Err(HandlerError::unsupported(why));
             }
-            let aftermath =
-                aftermath(&*store, &request, withdrawal, reach.unwrap_or_default()).await?;
-            Ok(WithdrawReply::new(aftermath, request.was_refused.is_some()))
+            let aftermath = aftermath(&*store, &request, withdrawal, &handlers).await?;
+            Ok(WithdrawReply::new(aftermath, request.ending.is_some()))
         }
     })
 }
@@ -63,17 +66,20 @@ async fn aftermath(
     keys: &dyn IdempotencyStore,
     request: &Withdraw,
     withdrawal: Withdrawal,
-    reach: Reach,
+    handlers: &[StepHandler],
 ) -> Result<Aftermath, HandlerError> {
     // Half, because the withdrawal may have waited in its queue.
     let is_old = |(age, kept): (u64, Duration)| Duration::from_millis(age) >= kept / 2;
     let may_be_forgotten = request.age_ms.zip(keys.retention()).is_some_and(is_old);
-    Ok(match (withdrawal, request.was_refused, keys.backing_store()) {
+    Ok(match (withdrawal, request.ending, keys.backing_store()) {
         (Withdrawal::Unhandled, ..) if may_be_forgotten => Aftermath::Unknown,
         (Withdrawal::Unhandled, ..) => Aftermath::Nothing,
-        (Withdrawal::Failed, Some(was_refused), Some(store)) => {
+        (Withdrawal::Failed | Withdrawal::Refused, Some(mut ending), Some(store)) => {
+            if withdrawal == Withdrawal::Failed {
+                ending = ending.after(EarlierRuns::Failed);
+            }
             let step_key = first_key(&request.key).unwrap_or(&request.key);
-            Aftermath::of_failure(&*store, step_key, reach, was_refused).await?
+            Aftermath::of_failure(&*store, step_key, handlers, ending).await?
         }
         _ => Aftermath::Done,
     })

@@ -1,4 +1,4 @@
-//! Finds the children and tasks that a saga has started and that have not ended, and cancels such children.
+//! Finds the children and tasks that a saga has started and that have not ended, and cancels them.
 
 use postrider_core::{ErrorKind, Result};
 
@@ -7,7 +7,10 @@ use crate::{
     background::repeat_on_conflict,
     saga::{
         engine::{Command, Ruling, judge},
-        format::{Action, Input, SagaInfo, StepAddress, StepId, StepProgress, UNFINISHED},
+        format::{
+            Action, Condition, Input, SagaInfo, StepAddress, StepId, StepProgress, StepRequest,
+            UNFINISHED,
+        },
     },
     store::Changes,
     work_queue::Tasks,
@@ -16,9 +19,17 @@ use crate::{
 /// Each costs a few reads, and the details of a saga must stay quick.
 const MAX_EXAMINED: usize = 200;
 
+/// A step with a child or task that may be unfinished.
+struct OpenStep {
+    step: StepId,
+    request: StepRequest,
+    /// That of the child or task.
+    id: String,
+}
+
 impl SagaClient {
-    /// Returns the steps of the current run that have a child or task which may be unfinished, with its ID.
-    async fn open_steps(&self, saga: &SagaInfo) -> Result<Vec<(StepId, Action, String)>> {
+    /// Returns those of the current run.
+    async fn open_steps(&self, saga: &SagaInfo) -> Result<Vec<OpenStep>> {
         let progress = self.progress_of(saga).await?;
         let open = progress.steps.iter().enumerate().filter(|(step, it)| {
             it.request.is_detached
@@ -26,8 +37,8 @@ impl SagaClient {
                 || progress.awaits_cancellation(*step)
         });
         let started = |(step, it): (StepId, &StepProgress)| {
-            let action = &it.request.action;
-            Some((step, action.clone(), saga.started_id(step, action)?))
+            let id = saga.started_id(step, &it.request.action)?;
+            Some(OpenStep { step, request: it.request.clone(), id })
         };
         Ok(open.filter_map(started).collect())
     }
@@ -35,8 +46,8 @@ impl SagaClient {
     /// Returns the first `max` unfinished children of a saga, including detached ones.
     async fn unfinished_children(&self, saga: &SagaInfo, max: usize) -> Result<Vec<SagaInfo>> {
         let mut children = Vec::new();
-        for (step, action, id) in self.open_steps(saga).await? {
-            if matches!(action, Action::Child(_))
+        for OpenStep { step, request, id } in self.open_steps(saga).await? {
+            if matches!(request.action, Action::Child(_))
                 && children.len() < max
                 && let Some(item) = self.store.item(UNFINISHED, &id).await?
             {
@@ -47,19 +58,39 @@ impl SagaClient {
         Ok(children)
     }
 
-    /// Cancels the children that a cancelled saga waits for, and theirs. The saga would do that too, but they could begin further
-    /// steps until then.
-    pub(super) async fn cancel_running_children(&self, saga_id: &str) -> Result<()> {
+    /// Cancels the children and tasks that a cancelled saga waits for, and theirs. The saga would do that too, but they could begin
+    /// further work until then.
+    pub(super) async fn cancel_open_steps(&self, saga_id: &str) -> Result<()> {
         let mut parents = Vec::from_iter(self.status(saga_id).await?);
         while let Some(parent) = parents.pop() {
-            for (step, action, id) in self.open_steps(&parent).await? {
-                if matches!(action, Action::Child(_)) {
-                    let step = parent.address(step);
-                    parents.extend(repeat_on_conflict(|| self.cancel_child(&id, &step)).await?);
+            for OpenStep { step, request, id } in self.open_steps(&parent).await? {
+                match request.action {
+                    _ if request.is_detached => {}
+                    Action::Task(_) => Tasks::new(&self.store).withdraw(&id).await?,
+                    _ => {
+                        let step = parent.address(step);
+                        parents.extend(repeat_on_conflict(|| self.cancel_child(&id, &step)).await?);
+                    }
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns a held descendant that the saga waits for.
+    pub(super) async fn held_descendant(&self, saga: &SagaInfo) -> Result<Option<SagaInfo>> {
+        let (mut parents, mut examined) = (vec![saga.clone()], 0);
+        while let Some(parent) = parents.pop().filter(|_| examined < MAX_EXAMINED) {
+            for child in self.unfinished_children(&parent, MAX_EXAMINED - examined).await? {
+                examined += 1;
+                match child.condition() {
+                    _ if child.is_detached => {}
+                    Condition::Held => return Ok(Some(child)),
+                    _ => parents.push(child),
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Ends the pause that a saga has passed on. A cancelled saga would otherwise wait for its children.
@@ -89,8 +120,12 @@ impl SagaClient {
             return Ok(None);
         }
         let info = child.info.clone();
-        if judge(Command::CancelByParent, Some(&info), &progress) == Ruling::Accepted {
+        let is_accepted =
+            judge(Command::CancelByParent, Some(&info), &progress) == Ruling::Accepted;
+        if is_accepted {
             child.info.add_input(Input::CancelByParent)?;
+        }
+        if child.info.holds.paused_at.take().is_some() || is_accepted {
             child.set_progressing(&progress);
             self.save(child, Changes::new()).await?;
         }
@@ -101,8 +136,8 @@ impl SagaClient {
         let Some(saga) = &self.status(saga_id).await? else { return Ok(0) };
         let tasks = Tasks::new(&self.store);
         let mut count = 0;
-        for (_, action, id) in self.open_steps(saga).await? {
-            if matches!(action, Action::Task(_)) {
+        for OpenStep { request, id, .. } in self.open_steps(saga).await? {
+            if matches!(request.action, Action::Task(_)) {
                 count += u64::from(
                     tasks.get(&id.into()).await?.is_some_and(|task| !task.status.is_finished()),
                 );

@@ -23,7 +23,7 @@ use crate::{
 impl SagaClient {
     /// Cancels a saga, so that its steps are undone. Does nothing if they are being undone already. It ends a pause.
     ///
-    /// After `Ok`, neither the saga nor a child that it can undo begins another step. It does not succeed, even if its last step was
+    /// After `Ok`, neither the saga nor a child that it can undo begins another step, and none of their waiting tasks starts. It does not succeed, even if its last step was
     /// about to end. This needs no running instance.
     ///
     /// # Errors
@@ -33,7 +33,7 @@ impl SagaClient {
         let reason = HandlerError::new(ErrorClass::Cancelled, reason.to_owned());
         let paused = self.status(saga_id).await?.filter(SagaInfo::is_paused);
         self.command(saga_id, Command::Cancel, Some(Input::Cancel(reason))).await?;
-        Box::pin(self.cancel_running_children(saga_id)).await?;
+        Box::pin(self.cancel_open_steps(saga_id)).await?;
         Box::pin(self.resume_descendants(paused)).await
     }
 

@@ -12,7 +12,7 @@ use crate::{
     codec::sealed::subjects_only,
     saga::{
         format::{
-            Cause, Conversation, JournalEntry, MAX_ID_BYTES, SagaInfo, Shape, decode, journal_name,
+            Cause, Conversation, JournalEntry, SagaInfo, Shape, check_id, decode, journal_name,
             storage, unstarted,
         },
         function::SagaFunction,
@@ -36,25 +36,16 @@ impl<'a> Start<'a> {
     ///
     /// [`ErrorKind::Invalid`] if the ID or the input cannot be stored.
     pub(crate) fn new(name: &'a str, saga_id: &'a str, input: &impl Serialize) -> Result<Self> {
-        let reason = match saga_id.len() {
-            0 => "the ID of the saga is empty".to_owned(),
-            bytes if bytes > MAX_ID_BYTES => {
-                format!("the ID of the saga has {bytes} bytes; the maximum is {MAX_ID_BYTES}")
-            }
-            _ if saga_id.contains('\0') => "the ID of the saga contains NUL".to_owned(),
-            _ => {
-                let json = to_value(input)?;
-                return Ok(Self {
-                    name,
-                    saga_id,
-                    shape: Shape::with_random(input, &json),
-                    input: json,
-                    keys: InputKeys::default(),
-                    conversation: Conversation::default(),
-                });
-            }
-        };
-        Err(Error::new(ErrorKind::Invalid, "start", reason))
+        check_id(saga_id).map_err(|reason| Error::new(ErrorKind::Invalid, "start", reason))?;
+        let json = to_value(input)?;
+        Ok(Self {
+            name,
+            saga_id,
+            shape: Shape::with_random(input, &json),
+            input: json,
+            keys: InputKeys::default(),
+            conversation: Conversation::default(),
+        })
     }
 
     pub(crate) fn invalid(&self, reason: impl Display) -> Error {

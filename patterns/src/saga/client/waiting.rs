@@ -22,6 +22,9 @@ use crate::{
 const BESIDE_INSTANCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
 const WITHOUT_INSTANCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
+/// The delays between searches for a held child. Each reads the journal.
+const CHILD_SEARCHES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
 /// For so long, the store is not asked for the outcome of a saga that has a task here. Most sagas end earlier.
 const MAX_TRUST: Duration = Duration::from_secs(1);
 
@@ -55,7 +58,7 @@ impl Local {
 }
 
 impl SagaClient {
-    /// Waits until a saga has ended or is stuck.
+    /// Waits until a saga has ended or is stuck, or until a descendant is held. It then has the problem of that one.
     pub(crate) async fn outcome(
         &self,
         saga_id: &str,
@@ -65,15 +68,26 @@ impl SagaClient {
         let (local, env) = (Local::of(self), self.env());
         let mut backoff = if outcome.is_some() { BESIDE_INSTANCE } else { WITHOUT_INSTANCE };
         let (mut is_known, trusted_until) = (is_new, env.deadline(MAX_TRUST));
+        let (mut searches, mut search_at) = (CHILD_SEARCHES, trusted_until);
         loop {
             if !is_known {
-                let Some(info) = self.status(saga_id).await? else {
+                let Some(mut info) = self.status(saga_id).await? else {
                     let reason = "the saga has ended, and was deleted after its retention time";
                     return Err(Error::new(ErrorKind::NotFound, "run", reason)
                         .with_context("saga", saga_id));
                 };
                 if info.has_outcome() {
                     return Ok(info);
+                }
+                if info.result.is_none() && env.now() >= search_at {
+                    if let Some(child) = Box::pin(self.held_descendant(&info)).await? {
+                        let problem = child
+                            .problem
+                            .map(|it| format!("{it}. This concerns its child '{}'", child.id));
+                        info.problem = problem;
+                        return Ok(info);
+                    }
+                    search_at = env.deadline(searches.next_delay());
                 }
             }
             tokio::select! {

@@ -83,6 +83,7 @@ impl Engine {
 
     /// Lets any instance claim the saga at a time, or after an input.
     pub(crate) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
+        self.note_unsent_steps();
         self.info.update(self.execution.progress(), now);
         let time = Some(time).filter(|time| time.year() <= LAST_YEAR);
         self.custody = match self.info.condition() {

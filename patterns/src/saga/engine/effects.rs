@@ -8,10 +8,13 @@ use std::{
 use chrono::{DateTime, Utc};
 use serde_json::Value;
 
-use super::{Engine, work::Assignment};
-use crate::saga::{
-    format::{Action, Call, Effect, Outcome, StepRequest},
-    function::{StepClosure, StuckReason},
+use super::{Engine, step_records::Sending, work::Assignment};
+use crate::{
+    error::HandlerError,
+    saga::{
+        format::{Action, Call, Effect, Outcome, StepProgress, StepRequest, StepStatus},
+        function::{StepClosure, StuckReason},
+    },
 };
 
 /// The end of an effect.
@@ -137,6 +140,24 @@ impl Engine {
         assignments
     }
 
+    /// Tells the next instance that its attempts of the new steps are the first ones.
+    pub(super) fn note_unsent_steps(&mut self) {
+        let is_attempted = |it: &StepProgress| {
+            it.status == StepStatus::Running
+                && matches!(it.request.action, Action::Call(_) | Action::Run(_))
+        };
+        let new: Vec<_> =
+            self.new_steps().filter(|(_, it)| is_attempted(it)).map(|(step, _)| step).collect();
+        self.info.unsent.extend(new);
+    }
+
+    /// This changes the state, which is therefore committed before those steps start.
+    pub(super) fn take_unsent_steps(&mut self) {
+        for step in mem::take(&mut self.info.unsent) {
+            self.steps.get_mut(step).sending = Sending::InThisAttempt;
+        }
+    }
+
     pub(crate) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
         self.effects.end(&done);
         // Progress would clear the problem that has just made the saga stuck. The effect is repeated after the next load.
@@ -144,7 +165,10 @@ impl Engine {
             return;
         }
         match (done.effect, done.outcome) {
-            (Effect::Execute(step), outcome) => {
+            (Effect::Execute(step), mut outcome) => {
+                if self.steps.was_sent_earlier(step, self.is_held(step)) {
+                    outcome = outcome.map_err(HandlerError::after_failed_run);
+                }
                 self.steps.end_attempts(step, done.was_sent);
                 if let Err(error) = &outcome
                     && !done.was_cancelled

@@ -151,7 +151,12 @@ impl Engine {
             // A deadline before the end of the hold wins, also after a downtime.
             at = earlier.map_or(at, |hold| at.max(hold.until.min(now)));
         }
-        self.execution.reply_at(step, end.outcome.clone(), at);
+        let mut outcome = end.outcome.clone();
+        // A rerun has replaced the record of the task.
+        if self.info.has_refusal(step) {
+            outcome = outcome.map_err(HandlerError::after_failed_run);
+        }
+        self.execution.reply_at(step, outcome, at);
     }
 
     /// Begins the attempts that are due.

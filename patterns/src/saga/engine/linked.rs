@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 
 use super::{Engine, custody::Custody, next::Phase};
 use crate::{
-    error::ErrorClass,
+    error::HandlerError,
     saga::format::{
         Action, Cause, End, Input, JournalEntry, Progress, SagaInfo, SagaStatus, StepAddress,
         StepId, UNSETTLED,
@@ -86,8 +86,7 @@ impl Engine {
         let is_child = matches!(known.request.action, Action::Child(_));
         let error = end.outcome.as_ref().err().filter(|_| is_child || !known.has_succeeded);
         // The task has not run since, or it was rejected again.
-        let is_rejected =
-            known.was_rejected && error.is_some_and(|it| it.class() == ErrorClass::Rejected);
+        let is_rejected = known.was_rejected && error.is_some_and(HandlerError::rules_out_effects);
         let Some(entry) = self.execution.stopped(step, error.is_some(), now) else { return };
         self.add(entry);
         if error.is_some() && (is_child || is_rejected) {

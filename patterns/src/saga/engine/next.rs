@@ -193,6 +193,11 @@ impl Engine {
     }
 
     fn follow(&mut self, mut plan: Plan, around: &Surroundings<'_>) -> (Phase, Option<Need>) {
+        if around.is_stopping {
+            self.note_unsent_steps();
+        } else if !self.is_at_rest() && !plan.is_paused {
+            self.take_unsent_steps();
+        }
         if self.has_changes() {
             self.commit_delays = STORE_RETRIES;
             // After a repair, any instance can run the undos of a stuck saga.

@@ -74,7 +74,7 @@ impl Engine {
         let mut saga =
             Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
         saga.stored_entries = journal.len() as u64;
-        saga.steps.share_steps(saga.execution.progress());
+        saga.steps.set_loaded(saga.execution.progress());
         saga.resumed_after = journal.last().map(|entry| entry.at);
         let progress = saga.execution.progress();
         saga.may_have_failures = stored.holds.is_holding()
@@ -84,6 +84,7 @@ impl Engine {
         saga.steps.set_stored(progress, cancelled.collect());
         let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);
         unsent.for_each(|(step, _)| saga.steps.get_mut(*step).sending = Sending::Never);
+
         for input in saga.info.take_inputs() {
             saga.receive(input, now);
         }

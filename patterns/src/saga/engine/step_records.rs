@@ -10,7 +10,7 @@ pub(super) enum Sending {
     /// No attempt has ended here, or the last one was sent and is not repeated.
     #[default]
     Unknown,
-    /// The step is held, and only its current attempt may have been received.
+    /// Only its current attempt may have been received.
     InThisAttempt,
     /// The step is held, and an earlier attempt may have been received.
     Earlier,
@@ -31,9 +31,16 @@ pub(super) struct StepRecords {
     records: BTreeMap<StepId, StepRecord>,
     /// An earlier owner may have sent the steps before this one.
     first_own: StepId,
+    /// The steps before this one were in the journal when the saga was loaded.
+    first_new: StepId,
 }
 
 impl StepRecords {
+    pub(super) fn set_loaded(&mut self, progress: &Progress) {
+        self.first_new = progress.steps.len();
+        self.share_steps(progress);
+    }
+
     /// Notes that another instance may have sent all steps so far.
     pub(super) fn share_steps(&mut self, progress: &Progress) {
         self.first_own = progress.steps.len();
@@ -56,6 +63,15 @@ impl StepRecords {
 
     pub(crate) fn is_unsent(&self, step: StepId) -> bool {
         self.get(step).sending == Sending::Never
+    }
+
+    /// Whether a handler may have received the step before its current attempts.
+    pub(super) fn was_sent_earlier(&self, step: StepId, is_held: bool) -> bool {
+        match self.get(step).sending {
+            Sending::Unknown => is_held || step < self.first_new,
+            Sending::Earlier => true,
+            Sending::InThisAttempt | Sending::Never => false,
+        }
     }
 
     pub(super) fn end_attempts(&mut self, step: StepId, was_sent: bool) {

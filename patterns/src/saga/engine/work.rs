@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::Engine;
 use crate::{
-    error::HandlerError,
+    error::{EarlierRuns, HandlerError},
+    idempotency::{Ending, StepHandler},
     saga::{
         format::{Action, Call, Condition, Effect, StepAddress, StepId, StepProgress},
         function::StepClosure,
@@ -56,7 +57,10 @@ pub(crate) struct UndoSignal {
 pub(crate) struct Unfinished {
     pub(crate) work: UnfinishedWork,
     pub(crate) started_at: DateTime<Utc>,
-    pub(crate) was_refused: bool,
+    /// That of its last run.
+    pub(crate) ending: Ending,
+    /// As far as the saga knows. A service with a store knows better.
+    pub(crate) earlier: EarlierRuns,
     /// Whether its handlers have marked what they have saved.
     pub(crate) has_marks: bool,
 }
@@ -64,7 +68,7 @@ pub(crate) struct Unfinished {
 pub(crate) enum UnfinishedWork {
     Call(Withdrawn),
     Task { id: String, is_first: bool },
-    Local { key: String, reach: Reach },
+    Local { key: String, handler: StepHandler },
 }
 
 /// A call that may be handled later although it has failed, or the signal that an undo takes back.
@@ -102,6 +106,8 @@ pub(crate) struct MarkKeys {
     pub(crate) is_asked: bool,
     /// When the step has begun. It dates what the function sends, equally in each attempt.
     pub(crate) started_at: DateTime<Utc>,
+    /// Set for a step that can commit, and whose undo will ask how it saves.
+    pub(crate) handler: Option<StepHandler>,
 }
 
 impl Engine {
@@ -165,7 +171,7 @@ impl Engine {
     }
 
     fn unfinished(&self, step: StepId) -> Option<Box<Unfinished>> {
-        let StepProgress { request, started_at, was_refused, .. } =
+        let StepProgress { request, started_at, refusal, .. } =
             Some(self.step(step)).filter(|it| !it.has_succeeded)?;
         let work = match &request.action {
             Action::Call(_) => UnfinishedWork::Call(self.sent_call(step)?),
@@ -173,24 +179,21 @@ impl Engine {
                 id: self.info.started_id(step, &request.action)?,
                 is_first: !self.info.has_refusal(step),
             },
-            Action::Run(_) => {
-                let commits = |effect| self.execution.state().committing.contains(&effect);
-                let reach = match (commits(Effect::Execute(step)), commits(Effect::Undo(step))) {
-                    (false, _) => Reach::Outside,
-                    (true, true) => Reach::Commits,
-                    (true, false) => Reach::Unknown,
-                };
-                UnfinishedWork::Local { key: self.info.call_key(step), reach }
-            }
+            Action::Run(_) => UnfinishedWork::Local {
+                key: self.info.call_key(step),
+                handler: self.local_handler(step),
+            },
             _ => return None,
         };
         let has_marks = self.info.conversation.is_some();
-        Some(Box::new(Unfinished {
-            work,
-            started_at: *started_at,
-            was_refused: *was_refused,
-            has_marks,
-        }))
+        let (ending, earlier) = refusal.unwrap_or((Ending::Failed, EarlierRuns::None));
+        Some(Box::new(Unfinished { work, started_at: *started_at, ending, earlier, has_marks }))
+    }
+
+    fn local_handler(&self, step: StepId) -> StepHandler {
+        let reach = self.execution.state().committing.get(&Effect::Execute(step)).copied();
+        let names = ["local step", &self.info.name, &self.step(step).request.action.name()];
+        StepHandler::new(reach.unwrap_or(Reach::Outside), names, 1)
     }
 
     fn sent_call(&self, step: StepId) -> Option<Withdrawn> {
@@ -247,7 +250,7 @@ impl Engine {
 
     fn mark_keys(&self, effect: Effect) -> Option<MarkKeys> {
         let (Effect::Execute(step) | Effect::Undo(step)) = effect;
-        let commits = |effect| self.execution.state().committing.contains(&effect);
+        let commits = |effect| self.execution.state().committing.contains_key(&effect);
         let step_commits = commits(Effect::Execute(step));
         let undo_commits = commits(Effect::Undo(step));
         (step_commits || undo_commits).then(|| match effect {
@@ -255,6 +258,8 @@ impl Engine {
                 own: step_commits.then(|| self.info.idempotency_key(effect)),
                 step: None,
                 is_asked: self.step(step).request.has_undo(),
+                handler: (step_commits && self.step(step).request.has_undo())
+                    .then(|| self.local_handler(step)),
                 started_at: self.step(step).started_at,
             },
             Effect::Undo(_) => MarkKeys {
@@ -262,6 +267,7 @@ impl Engine {
                 step: (step_commits && !self.step(step).has_succeeded)
                     .then(|| self.info.call_key(step)),
                 is_asked: false,
+                handler: None,
                 started_at: self.step(step).started_at,
             },
         })

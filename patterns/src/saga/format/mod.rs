@@ -55,8 +55,8 @@ pub(crate) use self::{
     sent_signal::{Recipient, SentSignal, StepSignal},
     shape::{Match, Shape, fingerprint, hash},
     storage::{
-        FINISHED, LEVELS_IN_JOURNAL, LEVELS_IN_STATE, MAX_ID_BYTES, PAGE, UNFINISHED, commit,
-        decode, encode, journal_name, read_journal, storable,
+        FINISHED, LEVELS_IN_JOURNAL, LEVELS_IN_STATE, PAGE, UNFINISHED, check_id, commit, decode,
+        encode, journal_name, read_journal, storable,
     },
     trace::Trace,
 };

@@ -10,7 +10,7 @@ use super::{
     patches::UNSETTLED,
     step_state::{StepState, Transition},
 };
-use crate::error::ErrorClass;
+use crate::{error::EarlierRuns, idempotency::Ending};
 
 /// The state of a saga that follows from its journal, without its function.
 ///
@@ -63,8 +63,8 @@ pub struct StepProgress {
     pub(crate) started_at: DateTime<Utc>,
     /// Whether its result states that nothing was done.
     pub(crate) was_rejected: bool,
-    /// Whether its result is a [refusal](is_answer).
-    pub(crate) was_refused: bool,
+    /// Set if its result is a [refusal](is_answer), with the runs that may have come before.
+    pub(crate) refusal: Option<(Ending, EarlierRuns)>,
 }
 
 /// The status of a step.
@@ -76,7 +76,7 @@ pub enum StepStatus {
     Running,
     /// The step succeeded, and its effect remains.
     Completed,
-    /// The step was rejected, or failed and has no undo.
+    /// The step was rejected in its first run, or has failed and has no undo.
     Failed,
     /// The step has to be undone.
     Compensating,
@@ -104,13 +104,13 @@ impl Progress {
             Cause::Replied(step, ref outcome) => {
                 let transition = match outcome {
                     Ok(_) => Transition::Succeeded,
-                    Err(error) => {
-                        Transition::Failed { is_rejected: error.class() == ErrorClass::Rejected }
-                    }
+                    Err(error) => Transition::Failed { is_rejected: error.rules_out_effects() },
                 };
                 self.change(step, transition, at);
                 if let Some(step) = self.steps.get_mut(step) {
-                    step.was_refused = outcome.as_ref().is_err_and(is_answer);
+                    let refusal = outcome.as_ref().err().filter(|error| is_answer(error));
+                    step.refusal =
+                        refusal.map(|error| (Ending::of_refusal(error), error.earlier_runs()));
                 }
                 if entry.patches.contains(UNSETTLED) {
                     self.change(step, Transition::Unsettled, at);
@@ -137,7 +137,7 @@ impl Progress {
                 turn: self.entries,
                 started_at: entry.at,
                 was_rejected: false,
-                was_refused: false,
+                refusal: None,
             });
         }
         entry.dropped.iter().for_each(|step| self.change(*step, Transition::Dropped, at));

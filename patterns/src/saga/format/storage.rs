@@ -30,7 +30,7 @@ const RESERVED_KEY: &str = "{\"$serde_json::private::";
 
 const JOURNAL_PREFIX: &str = "saga/";
 
-pub(crate) const MAX_ID_BYTES: usize = MAX_KEY_BYTES - JOURNAL_PREFIX.len();
+const MAX_ID_BYTES: usize = MAX_KEY_BYTES - JOURNAL_PREFIX.len();
 
 /// The journal of a run that was stored without its function, or has followed another run. The [first](journal_name) journal
 /// then only keeps the input of the start, and keeps other programs from using the ID.
@@ -40,6 +40,18 @@ pub(super) fn run_journal_name(run_id: Uuid) -> String {
 
 pub(crate) fn journal_name(saga_id: &str) -> String {
     format!("{JOURNAL_PREFIX}{saga_id}")
+}
+
+/// Returns why no saga can have the ID.
+pub(crate) fn check_id(saga_id: &str) -> Result<(), String> {
+    match saga_id.len() {
+        0 => Err("the ID of the saga is empty".to_owned()),
+        bytes if bytes > MAX_ID_BYTES => {
+            Err(format!("the ID of the saga has {bytes} bytes; the maximum is {MAX_ID_BYTES}"))
+        }
+        _ if saga_id.contains('\0') => Err("the ID of the saga contains NUL".to_owned()),
+        _ => Ok(()),
+    }
 }
 
 /// Encodes journal entries and states of sagas.

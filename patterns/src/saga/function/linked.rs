@@ -10,7 +10,7 @@ use super::{
 use crate::{
     error::HandlerError,
     pubsub::Event,
-    saga::format::{Action, Payload, Route, first_name},
+    saga::format::{Action, Payload, Route, check_id, first_name},
     work_queue::SubmitOptions,
 };
 
@@ -70,12 +70,18 @@ impl<T> Step<'_, T> {
     /// If a stored saga has the ID, the step is rejected with the code [`SAGA_EXISTS`](crate::codes::SAGA_EXISTS). A
     /// [detached](Self::detached) step instead does nothing if that saga has the same function and input, and is stuck otherwise.
     ///
-    /// On any other kind of step, this step fails. The saga is stuck if the ID is empty or exceeds 1,019 bytes.
+    /// The step fails if it is no child, and with [`Invalid`](crate::ErrorClass::Invalid) if the ID is empty or exceeds 1,019 bytes. A
+    /// detached step cannot return an error, so its saga is stuck.
     pub fn id(self, id: impl Display) -> Self {
-        let is_wrong = self.action().is_some_and(|it| !matches!(it, Action::Child(_)));
-        self.unless(is_wrong, "only a child can be given an ID").with(|request| {
+        let (id, is_wrong) =
+            (id.to_string(), self.action().is_some_and(|it| !matches!(it, Action::Child(_))));
+        let step = self.unless(is_wrong, "only a child can be given an ID");
+        if let Err(reason) = check_id(&id) {
+            return step.failing(HandlerError::invalid(reason));
+        }
+        step.with(|request| {
             if let Action::Child(child) = &mut request.action {
-                child.id = Some(id.to_string());
+                child.id = Some(id);
             }
         })
     }

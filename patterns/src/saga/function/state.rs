@@ -20,9 +20,12 @@ use super::{
     stuck::StuckReason,
     waker::SagaWaker,
 };
-use crate::saga::format::{
-    Action, Cause, Effect, JournalEntry, Outcome, Patches, Route, Shape, StepId, StepRequest,
-    whole_millis,
+use crate::{
+    saga::format::{
+        Action, Cause, Effect, JournalEntry, Outcome, Patches, Route, Shape, StepId, StepRequest,
+        whole_millis,
+    },
+    store::Reach,
 };
 
 /// The maximum number of wakers called at once. Each woken step is polled, but only one of them receives its result.
@@ -104,9 +107,9 @@ pub(crate) struct NewStep {
     pub(crate) shape: Shape,
     pub(crate) closure: Option<StepClosure>,
     pub(crate) undo: Option<UndoClosure>,
-    /// Whether the closure can [commit](crate::saga::StepCommit) its result.
-    pub(super) may_commit: bool,
-    pub(super) undo_may_commit: bool,
+    /// Set if the closure can [commit](crate::saga::StepCommit) its result.
+    pub(super) reach: Option<Reach>,
+    pub(super) undo_reach: Option<Reach>,
     /// For a signal to another saga, those that its type declares.
     pub(crate) signals: Option<&'static [&'static str]>,
     /// Set for a typed signal. The step passes over the values that its type cannot decode.
@@ -147,7 +150,7 @@ pub(crate) struct State {
     /// The closures that undo steps.
     pub(crate) undos: BTreeMap<StepId, UndoClosure>,
     /// The effects whose closures can commit their results.
-    pub(crate) committing: BTreeSet<Effect>,
+    pub(crate) committing: BTreeMap<Effect, Reach>,
     /// What the service gives to local steps.
     pub(super) extension: Option<Arc<dyn Any + Send + Sync>>,
     running: BTreeMap<usize, RunningStep>,
@@ -255,8 +258,8 @@ impl State {
             self.slot_of[step] = slot;
             self.step_of[slot] = Some(step);
             self.undos.extend(running.parts.undo.take().map(|undo| (step, undo)));
-            self.committing.extend(running.parts.may_commit.then_some(Effect::Execute(step)));
-            self.committing.extend(running.parts.undo_may_commit.then_some(Effect::Undo(step)));
+            self.committing.extend(running.parts.reach.map(|it| (Effect::Execute(step), it)));
+            self.committing.extend(running.parts.undo_reach.map(|it| (Effect::Undo(step), it)));
             if running.signal.is_some() {
                 self.signal_waits.insert(slot);
             }

@@ -23,6 +23,7 @@ use crate::{
         Action, Call, Cause, CommandParams, Encoded, InputFingerprint, Method, Outcome, Payload,
         StepId, StepRequest,
     },
+    store::Reach,
 };
 
 /// A repeated call must find its idempotency key, which services keep for a week.
@@ -35,8 +36,8 @@ type Decoder<T> = fn(&mut Outcome) -> Option<T>;
 ///
 /// The builder methods have no effect after that. A step that is dropped while it is running is undone.
 ///
-/// An error of the class [`Rejected`](crate::ErrorClass::Rejected) states that nothing was done. After any other error,
-/// the step is undone, because it may have been done. The function can handle the error and continue.
+/// An error of the class [`Rejected`](crate::ErrorClass::Rejected) states that this run of the step has done nothing. After any other error,
+/// or after an earlier run, the step is undone as far as it may have had an effect. The function can handle the error and continue.
 #[must_use = "a step does nothing until it is awaited"]
 pub struct Step<'a, T> {
     saga: &'a Saga,
@@ -121,10 +122,10 @@ impl<'a, T> Step<'a, T> {
         self.saga.extension()
     }
 
-    /// For the crate `postrider`: states whether the closure can [commit](crate::saga::StepCommit) its result.
+    /// For the crate `postrider`: states how the closure saves. With [`Reach::Outside`], it cannot [commit](crate::saga::StepCommit) its result.
     #[doc(hidden)]
-    pub const fn committing(mut self, may_commit: bool) -> Self {
-        self.parts.may_commit = may_commit;
+    pub fn committing(mut self, reach: Reach) -> Self {
+        self.parts.reach = Some(reach).filter(|it| *it != Reach::Outside);
         self
     }
 
@@ -136,8 +137,8 @@ impl<'a, T> Step<'a, T> {
 
     /// As [`committing`](Self::committing), for the closure of the undo.
     #[doc(hidden)]
-    pub const fn committing_undo(mut self, may_commit: bool) -> Self {
-        self.parts.undo_may_commit = may_commit;
+    pub fn committing_undo(mut self, reach: Reach) -> Self {
+        self.parts.undo_reach = Some(reach).filter(|it| *it != Reach::Outside);
         self
     }
 
@@ -155,11 +156,15 @@ impl<'a, T> Step<'a, T> {
     }
 
     /// Makes the step return an error instead of starting.
-    pub(super) fn unless(mut self, is_wrong: bool, why: &'static str) -> Self {
-        if is_wrong && self.request.is_some() {
-            self.request = Some(Err(HandlerError::unsupported(why)));
+    pub(super) fn failing(mut self, error: HandlerError) -> Self {
+        if self.request.is_some() {
+            self.request = Some(Err(error));
         }
         self
+    }
+
+    pub(super) fn unless(self, is_wrong: bool, why: &'static str) -> Self {
+        if is_wrong { self.failing(HandlerError::unsupported(why)) } else { self }
     }
 
     pub(crate) fn action(&self) -> Option<&Action> {
@@ -318,10 +323,12 @@ impl<T> Step<'_, T> {
         let value = (self.decode)(&mut outcome);
         if let (None, Err(error)) = (&value, &outcome) {
             turn.stuck = Some(match step {
-                None if error.class() == ErrorClass::Unsupported => StuckReason::Unsendable {
-                    call: "a step".to_owned(),
-                    reason: error.message().to_owned(),
-                },
+                None if matches!(error.class(), ErrorClass::Unsupported | ErrorClass::Invalid) => {
+                    StuckReason::Unsendable {
+                        call: "a step".to_owned(),
+                        reason: error.message().to_owned(),
+                    }
+                }
                 _ => StuckReason::FailedAfterPivot { step, error: error.clone() },
             });
         }

@@ -7,7 +7,6 @@ use postrider_core::Result;
 
 use super::{Arrival, InboxDelivery, deletion_of_version};
 use crate::{
-    background::repeat_on_conflict,
     codec::{AnyEncoding, FiniteJson},
     error::{ErrorClass, HandlerError, codes},
     saga::format::{End, InboxMessage, LEVELS_IN_STATE, Outcome, StepAddress, Watch, storable},
@@ -42,7 +41,7 @@ impl InboxDelivery {
     ) -> Result<Vec<Arrival>> {
         let id = step_task::id(to.run_id, to.step);
         if watch == Watch::Cancellation {
-            self.withdraw(&id).await?;
+            self.tasks.withdraw(&id).await?;
         }
         let (task, now) = (self.tasks.get(&id.into()).await?, self.client.now());
         let may_be_redriven = task.as_ref().is_none_or(|it| it.status == StoredStatus::Failed);
@@ -84,14 +83,6 @@ impl InboxDelivery {
     async fn hold_after_restore(&self, task: &TaskInfo) -> Result<Option<DateTime<Utc>>> {
         let restore = Restore::latest(&*self.client.store).await?;
         Ok(restore.filter(|it| task.submitted_at <= it.declared_at).map(|it| it.holds_until()))
-    }
-
-    async fn withdraw(&self, id: &str) -> Result<()> {
-        repeat_on_conflict(|| async {
-            let changes = self.tasks.withdrawal(id).await?;
-            if changes.is_empty() { Ok(()) } else { self.client.store.commit(changes).await }
-        })
-        .await
     }
 }
 

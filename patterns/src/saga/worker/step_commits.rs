@@ -25,8 +25,8 @@ use uuid::Uuid;
 use crate::{
     background::{Conflicts, stalls::handler_timeout},
     consumer::{Context, FailedRequests},
-    error::{ErrorClass, HandlerError},
-    idempotency::Joins,
+    error::{EarlierRuns, ErrorClass, HandlerError},
+    idempotency::{Joins, Reaches, StepHandler},
     message::derived_id,
     saga::{
         client::{SagaClient, within_step},
@@ -147,6 +147,7 @@ pub(super) struct Commits {
     step: Option<Mark>,
     is_asked: bool,
     started_at: DateTime<Utc>,
+    handler: Option<StepHandler>,
     cause: Context,
     metadata: Option<Arc<Value>>,
 }
@@ -166,6 +167,7 @@ impl Commits {
             step: keys.step.map(mark),
             is_asked: keys.is_asked,
             started_at: keys.started_at,
+            handler: keys.handler,
             cause,
             metadata,
         }
@@ -184,6 +186,7 @@ impl Commits {
         effect: Effect,
         mut function: impl FnMut() -> BoxFuture<'static, Outcome> + Send,
         timeout: Duration,
+        reaches: &Reaches,
     ) -> Outcome {
         let Some(mark) = &self.own else { return run_function(function(), timeout).await };
         if let Some(earlier) = mark.read().await? {
@@ -193,7 +196,8 @@ impl Commits {
         let mut last_conflict = None;
         let (client, key) = (&mark.client, derived_id([mark.key.as_bytes()]));
         let (store, tenant) = (Some(Arc::clone(&client.store)), client.tenant.clone());
-        let earlier_runs = Arc::new(FailedRequests::new(store, tenant, client.env(), RETENTION));
+        let earlier_runs =
+            Arc::new(FailedRequests::new(store, tenant, client.env(), RETENTION).with_fixed_time());
         loop {
             let (is_prepared, has_joined, has_conflict) = Default::default();
             let run = Arc::new(Run {
@@ -209,6 +213,9 @@ impl Commits {
             let joins = Joins::default();
             let (outcome, commits) = Joins::run(Some(&joins), running).await;
             let is_prepared = run.is_prepared.load(Relaxed);
+            if let Some(handler) = self.handler {
+                reaches.learn(handler, is_prepared, outcome.is_ok()).await;
+            }
             if let Some(progress) = run.cause.end_sends(outcome.as_ref().err()) {
                 earlier_runs.write(key, progress).await?;
             }
@@ -244,6 +251,7 @@ impl Commits {
                 _ => return outcome,
             }
             let Some(delay) = conflicts.next_delay(&mark.client.env()) else { return outcome };
+            EarlierRuns::Orderly.note();
             sleep(delay).await;
         }
     }

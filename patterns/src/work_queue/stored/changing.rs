@@ -18,6 +18,7 @@ use crate::{
     codec::{Codec, CodecError, Limits, notation::is_tag},
     consumer::Defaults,
     message::MessageId,
+    store::Changes,
     version::Versions,
     work_queue::{DEFAULT_PRIORITY, Task, wire},
 };
@@ -157,7 +158,8 @@ impl Tasks {
             Decision::Unchanged(outcome) => return Ok(outcome),
             Decision::Changed(changed) => match *changed {
                 (next, Some(task)) => {
-                    republish(records, self.republisher(), (&next, version), task).await?;
+                    republish(records, self.republisher(), (&next, version), task, Changes::new())
+                        .await?;
                 }
                 (next, None) => {
                     records.store.commit(next.changes(id.as_str(), Some(version))?).await?;

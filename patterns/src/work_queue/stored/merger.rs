@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     StoredStatus, SubmissionKey, Tasks, dispatch::Submission, record::Record, records::Versioned,
+    urgency::Source,
 };
 use crate::{
     io::from_outbox,
@@ -230,7 +231,12 @@ impl Merger {
                     .await
                     .map(drop);
             }
-            _ if key.holder().is_some() => key.join(&task, None).await.map(|_| duplicate)?,
+            _ if key.holder().is_some() => {
+                if key.raise(&task, Source::Commit { end: duplicate.clone() }).await?.is_some() {
+                    return Ok(());
+                }
+                key.join(&task).await.map(|_| duplicate)?
+            }
             _ => waiting(task.delay)?
                 .and(key.take(&id, task.delay, None)?)
                 .publish(&*id, stored)

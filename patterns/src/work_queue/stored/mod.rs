@@ -33,6 +33,7 @@ mod settling;
 mod spare;
 mod starting;
 mod status;
+mod step_runs;
 pub(crate) mod step_task;
 mod submission_key;
 mod suspects;
@@ -66,6 +67,7 @@ pub(super) use self::{
     run::Run,
     submission_key::SubmissionKey,
     turns::Turns,
+    urgency::Source,
     waiting::end_parking,
 };
 pub(crate) use self::{

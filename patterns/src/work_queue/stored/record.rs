@@ -10,13 +10,13 @@ use uuid::Uuid;
 
 use super::{
     StoredStatus, TaskFailure, checkpoint::Checkpoint, edit::Edit, excerpt::Excerpt, line, marks,
-    step_task, waiting,
+    step_runs::StepRuns, step_task, waiting,
 };
 use crate::{
     codec::Codec,
-    error::{ErrorClass, HandlerError, codes, shorten},
+    error::{EarlierRuns, ErrorClass, HandlerError, codes, shorten},
     message::{derived_id, write_some_time, write_time},
-    store::{Changes, Expected, ItemChange, Reach, Tenant, encode, kinds::TASK},
+    store::{Changes, Expected, ItemChange, Tenant, encode, kinds::TASK},
     version,
 };
 
@@ -86,9 +86,9 @@ pub(super) struct Record {
     /// lack the mark.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_letter_marked: bool,
-    /// For the step of a saga: that of the handler that has last started it.
+    /// Set for the step of a saga, once it has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) reach: Option<Reach>,
+    pub(super) step: Option<StepRuns>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -168,7 +168,7 @@ impl Record {
             checkpoint: None,
             line: None,
             is_letter_marked: false,
-            reach: None,
+            step: None,
         }
     }
 
@@ -293,7 +293,9 @@ impl Record {
             return self.cancel(now);
         };
         let why = format!("{WITHDRAWN}. It had failed with: {}", failure.message());
-        let error = HandlerError::new(failure.class(), why).with_code(failure.code().to_owned());
+        let error = HandlerError::new(failure.class(), why)
+            .with_code(failure.code().to_owned())
+            .after(failure.earlier_runs());
         Some(Self {
             error: Some(error),
             retention_seconds,
@@ -366,9 +368,17 @@ impl Record {
             let kept = Self { retention_seconds: marks::MAX_RETENTION.as_secs(), ..ended };
             return (kept != *self).then_some(kept);
         }
-        let error = error.abridged(|text| shorten(text).to_owned());
+        let mut error = error.abridged(|text| shorten(text).to_owned());
+        // No handler has returned these, so they say nothing about the last run.
+        if self.step.is_some()
+            && [codes::DEAD_LETTERED, codes::TASK_NOT_STORED].contains(&error.code())
+        {
+            error = error.after(EarlierRuns::Failed);
+        }
         let failed = self.with_status(StoredStatus::Failed, now).with_failure(&error);
-        Some(Self { error: Some(error), redrives, ..failed })
+        let step = self.step.map(|runs| runs.ended(EarlierRuns::including(&error)));
+        let error = error.after(self.step.map(StepRuns::earlier).unwrap_or_default());
+        Some(Self { error: Some(error), redrives, step, ..failed })
     }
 
     pub(super) fn with_marked_letter(self, is_marked: bool) -> Self {

@@ -17,6 +17,7 @@ use super::{
     republisher::{Republisher, republish},
     run::{Run, Shared, give_up, patiently},
     starting::{Delivery, Ending, Start},
+    step_runs::StepRuns,
     unique_key::{self, Verdict},
 };
 use crate::{
@@ -24,8 +25,9 @@ use crate::{
     codec::Codec,
     consumer::{Counters, Disposition, Obstacles, Received, StoreWait},
     error::HandlerError,
+    idempotency::StepHandler,
     message::status_queue,
-    store::{Reach, Store, Tenant},
+    store::{Changes, Store, Tenant},
     work_queue::{
         cancellation::CancelledTasks,
         report::Skipped,
@@ -118,7 +120,12 @@ impl Recorder {
         &self,
         message: &Message,
         info: &DeliveryInfo,
-        (codec, submitted, first_name, reach): (Codec, Option<DateTime<Utc>>, &str, Reach),
+        (codec, submitted, first_name, step): (
+            Codec,
+            Option<DateTime<Utc>>,
+            &str,
+            Option<StepHandler>,
+        ),
         received: &Received<'_>,
         mut wait: StoreWait,
     ) -> Begun {
@@ -127,7 +134,7 @@ impl Recorder {
         let id = marks::stored_id(message).unwrap_or_default();
         let submitted = submitted.unwrap_or_else(|| self.shared.records.now());
         let mut fresh = Record::queued(message, &self.tenant, &info.queue, submitted);
-        fresh.reach = super::step_task::is_step(id).then_some(reach);
+        fresh.step = step.map(StepRuns::new);
         let is_first =
             !info.redelivered && info.attempt == 1 && fresh.redrives == 0 && fresh.generation == 0;
         let is_cancelled = self.shared.cancelled.contains(id);
@@ -222,7 +229,9 @@ impl Recorder {
             // The store may have been moved to this tenant.
             let next =
                 Record { tenant: self.tenant.clone(), queue: delivery.fresh.queue.clone(), ..next };
-            match republish(records, Some(republisher), (&next, version), task).await {
+            match republish(records, Some(republisher), (&next, version), task, Changes::new())
+                .await
+            {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 published => return published.map(|()| Disposition::Ack),
             }

@@ -45,7 +45,7 @@ impl Republisher {
     }
 }
 
-/// Commits the record together with a copy of its message, which a keeper publishes unless `republisher` does.
+/// Commits the record together with `along` and a copy of its message, which a keeper publishes unless `republisher` does.
 ///
 /// # Errors
 ///
@@ -55,6 +55,7 @@ pub(super) async fn republish(
     republisher: Option<&Republisher>,
     (record, version): (&Record, u64),
     task: Envelope,
+    along: Changes,
 ) -> Result<()> {
     let id = task.message.message_id.as_deref().unwrap_or_default().to_owned();
     let republisher = republisher.filter(|it| Tenant::of(&it.transport) == record.tenant);
@@ -64,7 +65,7 @@ pub(super) async fn republish(
     let copy = ItemChange::put(TASK_DISPATCH, &*key, encode(&messages)?)
         .due_at(if republisher.is_some() { time + LEASE } else { time })
         .in_lane(changed_lane(&record.tenant, &record.queue));
-    records.store.commit(record.changes(&id, Some(version))?.item(copy)).await?;
+    records.store.commit(record.changes(&id, Some(version))?.item(copy).and(along)).await?;
     let Some(republisher) = republisher else { return Ok(()) };
     let publishing = async {
         republisher.publish(records, task).await?;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     consumer::{Disposition, MAX_OUTAGE_DELAY},
-    error::{HandlerError, codes},
+    error::{EarlierRuns, HandlerError, codes},
 };
 
 /// How a run has ended.
@@ -47,7 +47,8 @@ impl Attempt<'_> {
         record: Option<&Record>,
         now: DateTime<Utc>,
     ) -> (Option<Record>, Settled) {
-        let new = record.and_then(|record| self.change(record, now));
+        let new =
+            record.and_then(|record| self.change(record, now)).map(|new| self.with_end_of_run(new));
         let settled = match new.as_ref().or(record).map(|record| record.status) {
             Some(StoredStatus::Done | StoredStatus::Duplicate) => Settled::Completed,
             Some(StoredStatus::Cancelled) => Settled::Cancelled,
@@ -87,6 +88,15 @@ impl Attempt<'_> {
             _ if self.is_withdrawn => Some(Record { attempt: 0, started_at: None, ..queued() }),
             _ => Some(queued()),
         }
+    }
+
+    fn with_end_of_run(&self, record: Record) -> Record {
+        let end = match &self.error {
+            _ if self.is_withdrawn => EarlierRuns::None,
+            Some(error) => EarlierRuns::including(error),
+            None => EarlierRuns::Failed,
+        };
+        Record { step: record.step.map(|runs| runs.ended(end)), ..record }
     }
 
     fn delayed(&self, record: Record, delay: Duration, failures: u32) -> Record {

@@ -8,7 +8,7 @@ use super::{
     record::{Holder, Record},
     step_task,
 };
-use crate::error::{ErrorClass, HandlerError, codes};
+use crate::error::{EarlierRuns, ErrorClass, HandlerError, codes};
 
 /// A delivery of a stored task.
 pub(super) struct Delivery<'a> {
@@ -90,7 +90,8 @@ impl Delivery<'_> {
             return (None, Start::End(self.ending(Some(record))));
         }
         let running = record.running(self.attempt, Some(self.holder), now);
-        let Record { tenant, queue, redrives, excerpt, generation, reach, .. } = fresh.clone();
+        let Record { tenant, queue, redrives, excerpt, generation, step, .. } = fresh.clone();
+        let step = step.map(|runs| runs.after(self.earlier_runs(record)));
         let checkpoint = record.checkpoint_for(self.message);
         (
             Some(Record {
@@ -100,11 +101,26 @@ impl Delivery<'_> {
                 excerpt,
                 generation,
                 checkpoint,
-                reach,
+                step,
                 ..running
             }),
             Start::Run,
         )
+    }
+
+    fn earlier_runs(&self, record: &Record) -> EarlierRuns {
+        match record.step {
+            // The record was assumed, or this start was stored although its commit has failed.
+            Some(runs)
+                if record.started_at.is_none() && record == self.fresh
+                    || record.holder == Some(self.holder) =>
+            {
+                runs.earlier()
+            }
+            Some(runs) => runs.all(),
+            None if record.started_at.is_some() => EarlierRuns::Failed,
+            None => EarlierRuns::None,
+        }
     }
 
     /// Whether this is the message of a dead task once more, and no redrive of it.

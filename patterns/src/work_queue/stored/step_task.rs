@@ -6,9 +6,11 @@ use chrono::DateTime;
 use postrider_core::Result;
 use uuid::Uuid;
 
-use super::{StoredStatus, Tasks, records::Versioned};
+use super::{StoredStatus, Tasks, records::Versioned, step_runs::StepRuns};
 use crate::{
-    error::codes,
+    background::repeat_on_conflict,
+    error::{EarlierRuns, codes},
+    idempotency::Ending,
     store::{Aftermath, ItemChange, Store, kinds::SAGA_MAIL},
 };
 
@@ -51,12 +53,21 @@ pub(super) async fn is_awaited(store: &dyn Store, id: &str) -> Result<bool> {
 }
 
 impl Tasks {
+    /// Commits its [withdrawal](Self::withdrawal).
+    pub(crate) async fn withdraw(&self, id: &str) -> Result<()> {
+        repeat_on_conflict(|| async {
+            let changes = self.withdrawal(id).await?;
+            if changes.is_empty() { Ok(()) } else { self.records().store.commit(changes).await }
+        })
+        .await
+    }
+
     /// Returns what a task has left for its undo. `is_first` is whether the saga has submitted it only once.
     pub(crate) async fn aftermath(
         &self,
         id: &str,
         is_first: bool,
-        was_refused: bool,
+        ending: Ending,
     ) -> Result<Aftermath> {
         let Some(Versioned { record, .. }) = self.records().read(id).await? else {
             return Ok(Aftermath::Unknown);
@@ -69,8 +80,11 @@ impl Tasks {
             StoredStatus::Done => Ok(Aftermath::Done),
             _ if record.started_at.is_none() && is_first => Ok(Aftermath::Nothing),
             _ => {
-                let (store, reach) = (&*self.records().store, record.reach.unwrap_or_default());
-                Aftermath::of_failure(store, id, reach, was_refused).await
+                let store = &*self.records().store;
+                let handler = record.step.map(|runs| runs.handler).unwrap_or_default();
+                // A redrive may have run it since its result.
+                let ending = ending.after(record.step.map_or(EarlierRuns::Failed, StepRuns::all));
+                Aftermath::of_failure(store, id, &[handler], ending).await
             }
         }
     }

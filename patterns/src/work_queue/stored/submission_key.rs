@@ -3,14 +3,19 @@
 //! As with [unique keys](super::unique_key), an item only names the last task. The task's record decides the rest. So however that
 //! task ends, its key is free.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_core::{Envelope, ErrorKind, HeaderValue, Publisher, Result};
+use postrider_core::{Envelope, ErrorKind, HeaderValue, Result};
 
 use super::{
-    StoredStatus, Tasks, dispatch::with_id, key_end, marks, records::Versioned, spare,
-    unique_key::Key, urgency,
+    StoredStatus, Tasks,
+    dispatch::with_id,
+    key_end, marks,
+    records::Versioned,
+    spare,
+    unique_key::Key,
+    urgency::{self, Source},
 };
 use crate::{
     message::{derived_id, headers},
@@ -64,7 +69,7 @@ impl<'a> SubmissionKey<'a> {
         if own.expected != Expected::Absent || !matches!(merge, Merge::UntilEnded(_)) {
             return Ok(own);
         }
-        // A task can wait under a stored key that names no type. No submitter creates such keys.
+        // A task may still wait under a key of the earlier format, which omits the type.
         let untyped =
             Self::read_item(tasks, name_within(tenant, task, merge, ""), task, merge).await?;
         let names = [first_name, task.message.message_type.as_deref()];
@@ -127,27 +132,36 @@ impl<'a> SubmissionKey<'a> {
         self.holder.as_ref().map(|(id, _)| &**id)
     }
 
-    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate writes, and those that are more
-    /// [urgent](urgency). `publisher` is set if `task` has not passed its middleware yet.
+    /// Gives the holder the [urgency] of `task`, which it then stands for. Returns its ID, unless `task` is no more urgent.
+    ///
+    /// # Errors
+    ///
+    /// As [`join`](Self::join).
+    pub(in crate::work_queue) async fn raise(
+        &self,
+        task: &Envelope,
+        source: Source<'_>,
+    ) -> Result<Option<String>> {
+        let Some((id, holder)) = &self.holder else { return Ok(None) };
+        let Some(key) = urgency::raise(self.tasks, (&self.last, holder), task, source).await?
+        else {
+            return Ok(None);
+        };
+        match self.tasks.records().store.commit(self.put(&key, task.delay)?).await {
+            // The task has been changed. An outdated key only lets the next duplicate change it again.
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            committed => committed?,
+        }
+        Ok(Some(id.clone()))
+    }
+
+    /// Lets the holder stand for `task`, and returns its ID. Only the first duplicate writes.
     ///
     /// # Errors
     ///
     /// Those of the store, with `Conflict` if the holder has changed.
-    pub(in crate::work_queue) async fn join(
-        &self,
-        task: &Envelope,
-        publisher: Option<&Arc<dyn Publisher>>,
-    ) -> Result<Option<String>> {
+    pub(in crate::work_queue) async fn join(&self, task: &Envelope) -> Result<Option<String>> {
         let Some((id, holder)) = &self.holder else { return Ok(None) };
-        if let Some(key) = urgency::raise(self.tasks, (&self.last, holder), task, publisher).await?
-        {
-            match self.tasks.records().store.commit(self.put(&key, task.delay)?).await {
-                // The task has been changed. An outdated key only lets the next duplicate change it again.
-                Err(error) if error.kind() == ErrorKind::Conflict => {}
-                committed => committed?,
-            }
-            return Ok(Some(id.clone()));
-        }
         let Versioned { record, version } = holder;
         let envelope =
             || encode_envelope(&with_id(task.clone(), id).after(Duration::ZERO)).map(Bytes::from);

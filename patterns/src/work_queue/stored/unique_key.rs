@@ -104,7 +104,7 @@ fn name<'a>(task: &'a Record, parts: impl IntoIterator<Item = &'a str>) -> Strin
     derived_id(parts.map(str::as_bytes)).simple().to_string()
 }
 
-/// Whether a task is the duplicate of one whose stored key names no type. No worker writes such keys.
+/// Whether a task is a duplicate under a stored key of the earlier format, which omits the type.
 async fn was_done_without_type(shared: &Shared, key: &str, task: &Record) -> Result<bool> {
     let records = &shared.records;
     let Some(item) = records.store.item(TASK_KEY, &name(task, [key])).await? else {

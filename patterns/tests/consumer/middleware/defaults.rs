@@ -28,8 +28,51 @@ tests! {
         rejects_middleware_that_a_part_adds_again,
         publisher_middleware_wraps_that_of_the_pattern_but_no_dead_letters,
         publish_timeout_applies_until_other_options_replace_it,
+        a_conflict_of_publisher_middleware_is_no_repeat,
         a_decorator_keeps_the_defaults_and_stays_in_place,
+        nothing_starts_on_a_decorator_that_hides_the_prefix,
         warns_about_tasks_without_a_worker;
+}
+
+async fn a_conflict_of_publisher_middleware_is_no_repeat(world: &World) {
+    #[derive(Debug)]
+    struct Refuse;
+
+    impl PublisherMiddleware for Refuse {
+        fn around(&self, _: Arc<dyn Publisher>, _: &Env) -> Arc<dyn Publisher> {
+            Arc::new(Self)
+        }
+    }
+
+    #[async_trait]
+    impl Publisher for Refuse {
+        async fn send(&self, _: Envelope) -> Result<Confirm> {
+            Err(postrider_core::Error::new(ErrorKind::Conflict, "publish", "a planted refusal"))
+        }
+
+        async fn send_batch(&self, mut envelopes: Vec<Envelope>) -> Result<Vec<Confirm>> {
+            Ok(vec![self.send(envelopes.remove(0)).await?])
+        }
+
+        async fn flush(&self) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    let store: Arc<dyn postrider_patterns::Store> =
+        Arc::new(postrider_patterns::store::InMemoryStore::default());
+    let queue = WorkQueue::builder(&world.transport().await).store(&store).with(Refuse);
+    let (queue, stored) =
+        (queue.connect().await.unwrap(), postrider_patterns::SubmitOptions::default().stored());
+    let error = queue.submit_with(&Job { number: 1 }, stored).await.unwrap_err();
+    assert!(error.to_string().contains("a planted refusal"), "{error}");
+}
+
+async fn nothing_starts_on_a_decorator_that_hides_the_prefix(world: &World) {
+    let staging = Defaults::new().naming(Naming::default().prefixed("staging."));
+    let transport = TestTransport::without_inner(staging.on(&world.transport().await));
+    let error = WorkQueue::new(&transport).await.unwrap_err();
+    assert!(error.to_string().contains("Transport::inner"), "{error}");
 }
 
 async fn all_patterns_use_the_names_and_the_codec(world: &World) {

@@ -22,6 +22,7 @@ tests! {
         a_worker_publishes_the_debounced_task_of_an_ended_submitter,
         a_cancelled_or_lost_task_frees_its_key,
         a_duplicate_gives_its_priority_and_its_earlier_time,
+        an_urgent_duplicate_does_not_shorten_the_time_to_live,
         a_debounced_task_keeps_the_highest_priority,
         contradicting_options_are_refused;
 }
@@ -204,6 +205,14 @@ async fn a_duplicate_gives_its_priority_and_its_earlier_time(world: &World) {
         );
         assert_eq!((run_in_order(&setup).await, setup.result(&id).await), (vec![1, 0], 1));
     }
+}
+
+async fn an_urgent_duplicate_does_not_shorten_the_time_to_live(world: &World) {
+    let setup = Setup::new(world).await;
+    setup.submit_with(1, until_started().with_ttl(HOUR)).await;
+    setup.submit_with(2, until_started().with_priority(9).with_ttl(5 * SECOND)).await;
+    sleep(60 * SECOND).await;
+    assert_eq!(run_in_order(&setup).await, [1]);
 }
 
 async fn a_debounced_task_keeps_the_highest_priority(world: &World) {

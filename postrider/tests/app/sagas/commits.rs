@@ -81,6 +81,12 @@ async fn function(saga: Saga, how: Take) -> Result<i32, HandlerError> {
 }
 
 impl World {
+    /// Lets a saga show that the step commits with its result, and takes its effect back.
+    async fn show_commit(&self) {
+        self.post.saga("first").run(&Take::Plain).await.unwrap();
+        self.post.commit(add(&self.post, -1).await.unwrap().0).await.unwrap();
+        self.log.0.lock().unwrap().clear();
+    }
     async fn taken(&self) -> i32 {
         View::new("stock", &self.store).get("taken").await.unwrap().unwrap_or(0)
     }
@@ -124,6 +130,7 @@ async fn an_undo_commits_once_and_only_what_its_step_has_done() {
     for (how, crashes) in cases.chain([(Take::WritesWithoutItsResult, false)]) {
         let world = World::new();
         let mut service = world.start(|it| it.saga_fn(function)).await;
+        world.show_commit().await;
         let saga = world.post.saga("1");
         saga.start(&how).await.unwrap();
         sleep(2 * SECOND).await;
@@ -148,6 +155,7 @@ async fn no_attempt_commits_after_a_rejection_or_an_undo() {
     for is_rejected in [true, false] {
         let world = World::new();
         let _service = world.start(|it| it.saga_fn(function)).await;
+        world.show_commit().await;
         let ended = world.post.saga("1").run(&Take::CommitsLate { is_rejected }).await;
         assert!(matches!(ended, Err(SagaError::Failed(_))));
         sleep(2 * MINUTE).await;
@@ -215,7 +223,38 @@ async fn an_undo_that_misses_the_rows_of_its_step_names_the_remedy() {
         saga.step("take", take, how).undo_step(undo, ()).await
     };
     let _service = world.start(|it| without_holds(it).saga_fn(function)).await;
+    world.show_commit().await;
     let error =
         world.post.saga("1").run(&Take::FailsBeforeItsCommit).await.unwrap_err().to_string();
     assert!(error.contains("no row. Its step has saved nothing"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_is_repeated_after_a_crash_submits_its_task_once() {
+    #[derive(Serialize, Deserialize, Request)]
+    #[request("order", service = "flows")]
+    struct Order;
+
+    #[derive(Serialize, Deserialize, Task)]
+    #[task("mail", stored)]
+    struct Mail;
+
+    async fn order(post: Postrider, _: Order) -> Result<(), HandlerError> {
+        post.submit(&Mail).await?;
+        sleep(5 * SECOND).await;
+        Ok(())
+    }
+    let world = World::new();
+    let mail = async |log: State<Log>, _: Mail| note(log, "mail".to_owned()).await;
+    let crashing = world.start(|it| it.method(order).task(mail)).await;
+    let call = |timeout| {
+        let options = CallOptions::default().with_idempotency_key("7").with_timeout(timeout);
+        world.post.call_with(&Order, options)
+    };
+    call(2 * SECOND).await.unwrap_err();
+    drop(crashing);
+    sleep(MINUTE).await;
+    let _service = world.start(|it| it.method(order).task(mail)).await;
+    call(MINUTE).await.unwrap();
+    assert_eq!(world.log.lines(), ["mail"]);
 }

@@ -26,6 +26,8 @@ async fn parent(saga: Saga, Parent(is_first): Parent) -> Result<(), HandlerError
     }
     saga.command("ann", &Book(1)).undo(&Book(-1)).await?;
     saga.step("save", async |post: Postrider, cents: i64| save(&post, cents).await, 2).await?;
+    saga.step("send", async |post: Postrider, cents: i64| post.send("ann", &Book(cents)).await, 5)
+        .await?;
     saga.child(&Child).id("kid").await?;
     saga.task(&Fee).await?;
     Err(HandlerError::rejected("CLOSED", "the bank is closed"))
@@ -41,7 +43,7 @@ async fn all_steps_continue_the_conversation_of_the_starter() {
     let open = async |post: Postrider, _: Open| {
         post.with_metadata(&"teller-3")?.saga("7").start(&Parent(true)).await.map(drop)
     };
-    let fee = async |post: Postrider, _: Fee| save(&post, 4).await;
+    let fee = async |post: Postrider, _: Fee| post.send("ann", &Book(4)).await;
     let _service =
         world.start(|it| it.saga_fn(parent).saga_fn(child).decide(book).task(open).task(fee)).await;
     let first = world.post.submit(&Open).await.unwrap().to_string();
@@ -54,8 +56,14 @@ async fn all_steps_continue_the_conversation_of_the_starter() {
         (entry.recorded.event.0, origin.saga_id.as_deref().unwrap(), origin.metadata.as_str())
     });
     let teller = Some("teller-3");
-    let expected =
-        [(1, "7", teller), (2, "7", teller), (3, "kid", teller), (4, "7", None), (-1, "7", teller)];
+    let expected = [
+        (1, "7", teller),
+        (2, "7", teller),
+        (5, "7", teller),
+        (3, "kid", teller),
+        (4, "7", None),
+        (-1, "7", teller),
+    ];
     assert_eq!(found.collect::<Vec<_>>(), expected);
     assert_eq!(world.post.saga::<Parent>("7").status().await.unwrap().conversation_id(), first);
 }

@@ -67,3 +67,33 @@ async fn an_unusable_id_is_the_fault_of_the_caller() {
         assert_eq!(run(&world, id).await.unwrap_err().http_status(), 400);
     }
 }
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("delegate")]
+enum Delegate {
+    To(String),
+    Fail,
+}
+
+async fn delegate(saga: Saga, input: Delegate) -> Result<(), HandlerError> {
+    match input {
+        Delegate::To(id) => saga.child(&Delegate::Fail).id(id).await,
+        Delegate::Fail => saga.run("fail", async |_| Err(HandlerError::internal("a bug"))).await,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_learns_of_the_hold_of_a_child() {
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(delegate)).await;
+    let error = in_time(world.post.saga("1").run(&Delegate::To("2".to_owned()))).await.unwrap_err();
+    assert!(error.is_held() && error.to_string().contains("child '2'"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_id_of_a_child_fails_at_once() {
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(delegate)).await;
+    let result = in_time(world.post.saga("1").run(&Delegate::To(String::new()))).await;
+    assert_eq!(code(result), "INVALID");
+}

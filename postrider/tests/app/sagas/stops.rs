@@ -100,3 +100,47 @@ async fn a_last_event_is_committed_with_the_end_of_its_saga() {
         commits.changed().await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_ends_the_pause_of_a_single_child() {
+    let world = World::new();
+    let _service = start_packing(&world, 1).await;
+    let sagas = world.post.saga_client().unwrap();
+    let (parent, history) =
+        (sagas.status("1").await.unwrap().unwrap(), sagas.history("1").await.unwrap());
+    sagas.pause(&parent.started_id(0, &history[0].steps[0].action).unwrap()).await.unwrap();
+    sleep(MINUTE).await;
+    sagas.cancel("1", "withdrawn").await.unwrap();
+    assert_eq!(code(in_time(world.post.saga::<Order>("1").result()).await), "CANCELLED");
+    assert_eq!(world.log.lines(), ["pack", "unpack"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_task_does_not_start_after_the_cancellation_of_its_saga() {
+    #[derive(Serialize, Deserialize, Task)]
+    #[task("ship")]
+    struct Ship;
+
+    async fn ship(saga: Saga, Order(ancestors): Order) -> Result<(), HandlerError> {
+        match ancestors.checked_sub(1) {
+            Some(rest) => saga.child(&Order(rest)).await,
+            None => saga.task(&Ship).await,
+        }
+    }
+    for ancestors in 0..2 {
+        let world = World::new();
+        let service = world.start(|it| it.saga_fn(ship)).await;
+        let saga = world.post.saga("1");
+        saga.start(&Order(ancestors)).await.unwrap();
+        sleep(MINUTE).await;
+        service.stop().await;
+        saga.cancel("withdrawn").await.unwrap();
+
+        let worker = async |log: State<Log>, _: Ship| note(log, "ship".to_owned()).await;
+        let _worker = world.start(|it| it.task(worker)).await;
+        sleep(MINUTE).await;
+        let _service = world.start(|it| it.saga_fn(ship)).await;
+        assert_eq!(code(in_time(saga.result()).await), "CANCELLED");
+        assert_eq!(world.log.lines(), [""; 0], "{ancestors} ancestors");
+    }
+}

@@ -92,17 +92,10 @@ async fn an_undo_saves_exactly_if_its_failed_step_has() {
         for undo in [Undo::Call, Undo::Command, Undo::Local] {
             for class in [Some(ErrorClass::Invalid), Some(ErrorClass::Transient), None] {
                 for has_saved in [false, true] {
-                    // Only its own undo shows that a local step has no other effects.
-                    let is_unknown = kind == Kind::Local
-                        && undo != Undo::Local
-                        && !has_saved
-                        && class != Some(ErrorClass::Invalid);
-                    let status =
-                        if is_unknown { SagaStatus::Stuck } else { SagaStatus::Compensated };
                     let input = Pay(kind, undo, Withdraw { class, has_saved });
                     let case = format!("{input:?}");
                     let found = outcome(input, |it| it.method(withdraw).task(withdraw)).await;
-                    assert_eq!(found, (status, 0), "{case}");
+                    assert_eq!(found, (SagaStatus::Compensated, 0), "{case}");
                 }
             }
         }
@@ -125,23 +118,64 @@ async fn a_saga_is_stuck_if_its_step_may_have_written_elsewhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handler_that_has_committed_with_its_reply_has_no_other_effects() {
-    let committing = async |_: State<Log>, post: Postrider, how: Withdraw| {
-        post.reply_on_commit(&()).await?;
-        withdraw(post, how).await
-    };
-    let input = Pay(Kind::Call, Undo::Call, Withdraw { class: None, has_saved: false });
-    assert_eq!(outcome(input, |it| it.method(committing)).await, (SagaStatus::Compensated, 0));
+async fn a_handler_with_a_state_is_trusted_while_it_commits_with_its_result() {
+    #[derive(Debug, Clone, Copy, Serialize, Deserialize, Request, Task)]
+    #[request("seat", service = "flows")]
+    #[task("seat")]
+    enum Seat {
+        Commit,
+        Succeed,
+        Panic,
+    }
+    async fn take(post: Postrider, _: State<Log>, seat: Seat) -> Result<(), HandlerError> {
+        match seat {
+            Seat::Commit => post.commit_reply(Changes::new(), ()).await,
+            Seat::Succeed => Ok(()),
+            Seat::Panic => panic!("a planted panic"),
+        }
+    }
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("fly")]
+    struct Fly(Kind, Seat);
+
+    async fn fly(saga: Saga, Fly(kind, seat): Fly) -> Result<(), HandlerError> {
+        let step = match kind {
+            Kind::Call => saga.request(&seat),
+            Kind::Task => saga.task(&seat),
+            Kind::Local => saga.step("take", take, seat),
+        };
+        step.undo_step(refund::<()>, ()).hold_failures(Duration::ZERO).await
+    }
+    use SagaStatus::{Compensated, Stuck};
+    for kind in [Kind::Call, Kind::Task, Kind::Local] {
+        for (history, status) in [
+            (&[][..], Stuck),
+            (&[Seat::Commit], Compensated),
+            (&[Seat::Commit, Seat::Succeed], Stuck),
+        ] {
+            let world = World::new();
+            // Each runs in a new process.
+            for (id, seat) in history.iter().chain([&Seat::Panic]).enumerate() {
+                let service = world.start(|it| it.saga_fn(fly).method(take).task(take)).await;
+                world.post.saga(id.to_string()).start(&Fly(kind, *seat)).await.unwrap();
+                sleep(3 * MINUTE).await;
+                service.stop().await;
+            }
+            let last = world.post.saga_client().unwrap().status(&history.len().to_string()).await;
+            let found = (last.unwrap().unwrap().status, balance(&world).await);
+            assert_eq!(found, (status, 0), "{kind:?} after {history:?}");
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_with_only_outside_effects_is_undone() {
+async fn the_undo_of_an_outside_effect_saves_nothing_on_a_guess() {
     let outside =
         async |_: Withdraw| Err::<(), _>(HandlerError::transient("no answer of the bank"));
     for kind in [Kind::Call, Kind::Task] {
         let input = Pay(kind, Undo::Call, Withdraw { class: None, has_saved: false });
         let found = outcome(input, |it| it.method(outside).task(outside)).await;
-        assert_eq!(found, (SagaStatus::Compensated, 100), "{kind:?}");
+        assert_eq!(found, (SagaStatus::Stuck, 0), "{kind:?}");
     }
 }
 

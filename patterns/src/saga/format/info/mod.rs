@@ -2,7 +2,10 @@
 
 mod inputs;
 
-use std::{collections::BTreeMap, ops::Not};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Not,
+};
 
 use bytes::Bytes;
 use chrono::{
@@ -132,6 +135,9 @@ pub struct SagaInfo {
     /// Runs of 0.1 have none. Their handlers have left no [marks](crate::store::step_saves) either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) conversation: Option<Conversation>,
+    /// The calls and local steps that an instance has journaled, but left to another one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unsent: BTreeSet<StepId>,
     #[serde(skip)]
     is_unreadable: bool,
 }
@@ -281,6 +287,7 @@ impl SagaInfo {
 
     /// Keeps the commands, the status of the function, and the events that it has seen.
     pub(crate) fn begin_next_run(&mut self, input: Value) {
+        self.unsent.clear();
         self.conversation = Some(self.continued_conversation());
         self.run_id = next_run_id(self.run_id);
         (self.start_input, self.has_run_journal) = (Some(input), true);
@@ -328,6 +335,7 @@ impl SagaInfo {
             seen_events: BTreeMap::new(),
             holds: Holds::default(),
             conversation: Some(Conversation::default()),
+            unsent: BTreeSet::new(),
             is_unreadable: false,
         }
     }

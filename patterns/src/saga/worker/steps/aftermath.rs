@@ -1,17 +1,19 @@
 //! Finds out what a step without a result has done, and keeps it from doing more.
 
-use std::{iter, time::Duration};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 
 use super::attempts::{Attempts, Failure};
 use crate::{
+    error::EarlierRuns,
+    idempotency::Ending,
     rpc::FailedStep,
     saga::{
         engine::{Unfinished, UnfinishedWork, Withdrawn},
         format::Call,
     },
-    store::Aftermath,
+    store::{Aftermath, Reach},
     work_queue::Tasks,
 };
 
@@ -24,7 +26,7 @@ const MIN_KEY_RETENTION: Duration = Duration::from_secs(6 * 24 * 60 * 60);
 impl Attempts {
     /// `None` stands for a step that has succeeded.
     pub(super) async fn aftermath(&self, step: Option<&Unfinished>) -> Result<Aftermath, Failure> {
-        let Some(&Unfinished { ref work, started_at, was_refused, has_marks }) = step else {
+        let Some(&Unfinished { ref work, started_at, ending, earlier, has_marks }) = step else {
             return Ok(Aftermath::Done);
         };
         let (store, age) = (self.runner.sagas.store(), self.age(started_at));
@@ -34,22 +36,22 @@ impl Attempts {
                 return Ok(if was_sent { Aftermath::Done } else { Aftermath::Nothing });
             }
             UnfinishedWork::Call(call) => {
-                self.withdraw(call, FailedStep { age, was_refused }).await?
+                self.withdraw(call, FailedStep { age, ending }, earlier).await?
             }
             UnfinishedWork::Task { id, is_first } => {
-                Tasks::new(store).aftermath(id, *is_first, was_refused).await?
+                Tasks::new(store).aftermath(id, *is_first, ending.after(earlier)).await?
             }
-            UnfinishedWork::Local { key, reach } => match &self.commits {
+            UnfinishedWork::Local { key, handler } => match &self.commits {
                 Some(commits) if commits.close_step().await? => Aftermath::Done,
-                _ => Aftermath::of_failure(&**store, key, *reach, was_refused).await?,
+                _ => {
+                    Aftermath::of_failure(&**store, key, &[*handler], ending.after(earlier)).await?
+                }
             },
         };
-        let is_local = matches!(work, UnfinishedWork::Local { .. });
+
         let is_call = matches!(work, UnfinishedWork::Call(_));
         Ok(match found {
-            Aftermath::Unsaved if age >= MIN_KEY_RETENTION || !(has_marks || is_local) => {
-                Aftermath::Unknown
-            }
+            Aftermath::Unsaved if age >= MIN_KEY_RETENTION || !has_marks => Aftermath::Unknown,
             Aftermath::Nothing if age >= MIN_KEY_RETENTION && is_call => Aftermath::Unknown,
             known => known,
         })
@@ -65,15 +67,21 @@ impl Attempts {
         Ok(Box::pin(withdrawing).await? || self.age(signal.started_at) >= MIN_KEY_RETENTION)
     }
 
-    async fn withdraw(&self, call: &Withdrawn, step: FailedStep) -> Result<Aftermath, Failure> {
-        // The last key first, because only it can still be handled. All keys of a step have the same mark.
-        for key in iter::once(&call.key).chain(&call.earlier_keys) {
-            match self.withdraw_key(&call.call, key, step).await? {
-                Aftermath::Nothing => {}
-                found => return Ok(found),
+    async fn withdraw(
+        &self,
+        call: &Withdrawn,
+        step: FailedStep,
+        earlier: EarlierRuns,
+    ) -> Result<Aftermath, Failure> {
+        // The last key first, because only it can still be handled.
+        let mut found = self.withdraw_key(&call.call, &call.key, step, earlier).await?;
+        for key in &call.earlier_keys {
+            if found != Aftermath::Done {
+                let held = FailedStep { ending: Ending::Failed, ..step };
+                found = found.max(self.withdraw_key(&call.call, key, held, earlier).await?);
             }
         }
-        Ok(Aftermath::Nothing)
+        Ok(found)
     }
 
     async fn withdraw_key(
@@ -81,6 +89,7 @@ impl Attempts {
         call: &Call,
         key: &str,
         step: FailedStep,
+        earlier: EarlierRuns,
     ) -> Result<Aftermath, Failure> {
         let options = self.options().with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
         let client = self.client()?;
@@ -94,8 +103,10 @@ impl Attempts {
             }
         };
         match withdrawn {
-            // The service has no store, or is written in another language. All its effects are outside the store then.
-            Err(error) if !error.class().is_retryable() => Ok(Aftermath::Done),
+            // The service has no store, or is written in another language. So it cannot tell what the step has done.
+            Err(error) if !error.class().is_retryable() => {
+                Ok(step.ending.after(earlier).without_saves(Reach::Outside))
+            }
             withdrawn => Ok(withdrawn?),
         }
     }

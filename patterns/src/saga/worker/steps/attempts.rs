@@ -13,7 +13,7 @@ use crate::{
     background::Backoff,
     codec::{AnyEncoding, FiniteJson},
     consumer::{WorkFailure, outage_delay},
-    error::{ErrorClass, HandlerError, RpcError, codes},
+    error::{EarlierRuns, ErrorClass, HandlerError, RpcError, codes},
     idempotency::run_step,
     message::headers,
     rpc::{CallOptions, RpcClient},
@@ -57,7 +57,7 @@ impl Failure {
 impl Attempts {
     pub(crate) async fn run(self, effect: Effect, mut work: Work) -> Done {
         let mut backoff = Backoff::new(self.policy.age.clamp(FIRST_DELAY, MAX_DELAY), MAX_DELAY);
-        let (mut retries, mut was_sent) = (0, false);
+        let (mut retries, mut was_sent, mut earlier) = (0, false, EarlierRuns::None);
         let started = self.runner.env.now();
         loop {
             let attempted = self.runner.env.now();
@@ -70,7 +70,10 @@ impl Attempts {
                 Err(failure) => failure,
             };
             was_sent |= failure.was_sent;
-            let error = failure.error;
+            let error = failure.error.after(earlier);
+            if failure.was_sent {
+                earlier = EarlierRuns::including(&error);
+            }
             if self.policy.waits_for_servers
                 && !failure.was_sent
                 && self.runner.env.now() < started + WAIT_FOR_SERVERS
@@ -199,11 +202,15 @@ impl Attempts {
                 )
             }
             Work::Call(call) => {
-                self.call(call, Aftermath::Done).await.and_then(|FiniteJson(reply)| kept(reply))
+                let (reply, repeats) =
+                    EarlierRuns::noted_in(self.call(call, Aftermath::Done)).await;
+                let FiniteJson(reply) =
+                    reply.map_err(|it| Failure { error: it.error.after(repeats), ..it })?;
+                kept(reply)
             }
             Work::Run(work) => {
                 let running = self.run_closure(effect, work);
-                let result = run_step(&self.policy.key, &self.runner.env, None, running).await;
+                let (result, _) = run_step(&self.policy.key, &self.runner.env, running).await;
                 result.map_err(Failure::sent).and_then(kept)
             }
             Work::LocalUndo(undo, step) => {
@@ -236,7 +243,15 @@ impl Attempts {
         // The closure is not `Sync`, so it must stay borrowed mutably.
         let mut function = move || (closure as &mut StepClosure)(self.policy.key.clone());
         match &self.commits {
-            Some(commits) => Box::pin(commits.attempt(effect, function, self.policy.timeout)).await,
+            Some(commits) => {
+                Box::pin(commits.attempt(
+                    effect,
+                    function,
+                    self.policy.timeout,
+                    &self.runner.reaches,
+                ))
+                .await
+            }
             None => run_function(function(), self.policy.timeout).await,
         }
     }

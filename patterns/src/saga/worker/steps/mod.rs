@@ -24,6 +24,7 @@ use crate::{
     codec::Either,
     consumer::{Counters, LastFailure, Ledger, Obstacles},
     error::{HandlerError, RpcError},
+    idempotency::Reaches,
     message::format_time,
     rpc::{Bus, CallOptions, CommandBody},
     saga::{
@@ -50,6 +51,7 @@ pub(super) struct StepRunner {
     last_failure: LastFailure,
     ledger: Ledger,
     obstacles: Obstacles,
+    reaches: Reaches,
     /// Set when the exchange of commands is declared. Programs without commands may lack the permission.
     command_exchange: Arc<OnceCell<()>>,
     /// The types of event that reach the sagas.
@@ -79,6 +81,7 @@ impl StepRunner {
         Self {
             channels: Arc::new(channels),
             env: sagas.env(),
+            reaches: Reaches::new(Some(Arc::clone(sagas.store())), &sagas.env()),
             sagas,
             last_failure,
             ledger: counters.ledger.clone(),
