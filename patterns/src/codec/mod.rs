@@ -38,6 +38,7 @@ pub(crate) mod json_text;
 pub(crate) mod json_tree;
 mod layout;
 pub(crate) mod notation;
+pub(crate) mod numbers;
 mod opaque;
 mod outline;
 mod payload;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{json_tree::JsonTree, value::Value};
+use super::{json_tree::JsonTree, numbers, value::Value};
 
 const TAGS: [&str; 5] = ["$uuid", "$hex", "$float", "$ext", "$map"];
 
@@ -58,12 +58,7 @@ pub(super) fn read(json: &JsonTree<'_>) -> Result<Value, String> {
             }
         },
         JsonTree::List(items) => items.iter().map(read).collect::<Result<_, _>>().map(Value::List),
-        JsonTree::Scalar(raw) => match parse(json)? {
-            Value::Float(_) if raw.get() != "-0" && !raw.get().contains(['.', 'e', 'E']) => {
-                Err(format!("the integer {raw} has more than 64 bits"))
-            }
-            value => Ok(value),
-        },
+        JsonTree::Scalar(raw) => numbers::check(raw.get()).and_then(|()| parse(json)),
     }
 }
 

@@ -11,6 +11,9 @@ use crate::codec::{
     Codec, ReadableBody, is_gzip, json_text::Fields, json_tree::JsonTree, search::envelope_of,
 };
 
+const NO_OBJECT: &str = r#"a merge needs an object, such as {"cents": 250}"#;
+const NO_FIELDS: &str = "the payload has no fields to merge with; replace it instead";
+
 impl DeadMessage {
     /// Returns the dead letter with another body, in the codec and compression of its own.
     ///
@@ -41,9 +44,9 @@ impl DeadMessage {
     pub fn with_merged_fields(&self, json: &str) -> Result<Self> {
         let (codec, changes) = (self.codec()?, parse(json)?);
         let Some(changed) = fields::object(changes, codec) else {
-            return Err(invalid(&r#"a merge needs an object, such as {"cents": 250}"#));
+            return Err(invalid(&NO_OBJECT));
         };
-        let no_fields = || invalid(&"the payload has no fields to merge with; replace it instead");
+        let no_fields = || invalid(&NO_FIELDS);
         let ReadableBody::Json(old) = self.readable_body() else { return Err(no_fields()) };
         let old = parse(&old)?;
         let body = fields::object(old, codec).ok_or_else(no_fields)?;
@@ -58,11 +61,7 @@ impl DeadMessage {
                 changes = wrapped.map_err(|error| invalid(&error))?;
             }
         }
-        let merged = fields::merge(tree(old)?, tree(&changes)?, codec);
-        self.with_whole_body(
-            codec,
-            &serde_json::to_string(&merged).map_err(|error| invalid(&error))?,
-        )
+        self.with_whole_body(codec, &merged_with(old.get(), changes.get(), codec)?)
     }
 
     /// Returns the paths of the fields and list items that the body of `edited` lacks, such as `params.items[2].sku`.
@@ -110,6 +109,15 @@ pub(crate) fn dropped_between(old: &str, new: &str, codec: Codec) -> Option<Vec<
     let old = parse(old).and_then(tree).ok()?;
     let new = parse(new).and_then(tree).ok()?;
     Some(fields::dropped(&old, &new, codec))
+}
+
+/// Returns the object `old` with the fields of the object `changes`, as [`DeadMessage::with_merged_fields`] does.
+pub(crate) fn merged_with(old: &str, changes: &str, codec: Codec) -> Result<String> {
+    let (old, changes) = (parse(old)?, parse(changes)?);
+    fields::object(changes, codec).ok_or_else(|| invalid(&NO_OBJECT))?;
+    fields::object(old, codec).ok_or_else(|| invalid(&NO_FIELDS))?;
+    let merged = fields::merge(tree(old)?, tree(changes)?, codec);
+    serde_json::to_string(&merged).map_err(|error| invalid(&error))
 }
 
 fn invalid(why: &dyn ToString) -> Error {

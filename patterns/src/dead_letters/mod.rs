@@ -100,7 +100,7 @@ pub use self::{
 };
 pub(crate) use self::{
     drain::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request, listed_keys},
-    edit::dropped_between,
+    edit::{dropped_between, merged_with},
     stored_task::REDRIVE_NOTICE,
 };
 use self::{observer::Observer, redrive::Redrive, scan::Scan, search::Progress};

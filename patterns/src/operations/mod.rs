@@ -53,11 +53,13 @@ mod names;
 mod overview;
 mod problems;
 mod projection_catalog;
+mod proposal;
 mod reconciliation;
 #[doc(hidden)]
 pub mod relocation;
 mod repairs;
 mod saga_selection;
+mod saga_verdict;
 mod selection;
 mod store_problems;
 mod task_preview;
@@ -80,7 +82,10 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     due::DueWork,
-    moments::{future_time, past_time},
+    moments::{future_time, past_time, run_time},
     projection_catalog::{ProjectionCatalog, ProjectionKind, RowPage, ShownRow},
+    proposal::{ParkedSelection, Proposal},
 };
+#[doc(hidden)]
+pub use crate::codec::numbers::exact_json;
 pub use crate::service::command_line::shell_word;

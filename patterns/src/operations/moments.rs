@@ -21,6 +21,23 @@ pub fn future_time(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>> {
     read(text, |span| now.checked_add_signed(span))
 }
 
+/// As [`future_time`], for the next run of a task. A time in the past is a mistake, which would run the task at once.
+///
+/// # Errors
+///
+/// [`ErrorKind::Invalid`]
+pub fn run_time(text: &str, now: DateTime<Utc>) -> Result<DateTime<Utc>> {
+    let time = future_time(text, now)?;
+    if time < now {
+        let why = format!(
+            "{} UTC is in the past; give a later time, or run the task now",
+            time.format("%F %T")
+        );
+        return Err(Error::new(ErrorKind::Invalid, "parse", why));
+    }
+    Ok(time)
+}
+
 fn read(
     text: &str,
     from_now: impl Fn(TimeDelta) -> Option<DateTime<Utc>>,

@@ -1,19 +1,20 @@
 //! Repairs the sagas that a query selects.
 
-use std::{collections::HashSet, sync::Mutex};
+use std::{collections::HashSet, mem, sync::Mutex};
 
 use chrono::{DateTime, Utc};
+use futures_util::future::try_join_all;
 use postrider_core::{Error, ErrorKind, Result, sync::lock};
 use serde_json::Value;
 
 use super::{
     Attached,
-    selection::{self, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Step},
+    saga_verdict::Verdict,
+    selection::{
+        self, CONCURRENCY, NO_LONGER_SELECTED, PAGE, RepairOptions, RepairReport, Skipped, Step,
+    },
 };
-use crate::{
-    error::ErrorClass,
-    saga::{Effect, Progress, SagaClient, SagaInfo, SagaQuery, StepId, StepStatus},
-};
+use crate::saga::{SagaClient, SagaInfo, SagaQuery};
 
 /// What to do with each saga of a [`SagaSelection`].
 #[derive(Debug, Clone, PartialEq)]
@@ -48,6 +49,8 @@ pub struct SagaSelection {
     client: SagaClient,
     query: SagaQuery,
     members: Vec<Member>,
+    /// Those that [`changeable`](Self::changeable) has left out, because they would refuse.
+    refusing: Vec<Skipped>,
     repairs_children: bool,
 }
 
@@ -82,6 +85,7 @@ impl SagaClient {
                     client: self.clone(),
                     query,
                     members,
+                    refusing: Vec::new(),
                     repairs_children: false,
                 });
             };
@@ -122,9 +126,42 @@ impl SagaSelection {
         self.client.count_attached(self.ids().collect(), &descendants).await
     }
 
+    /// Leaves out the sagas that a repair cannot change, so that a question does not count them. Those that would refuse it are
+    /// [skipped](RepairReport::skipped) in its report. This reads the journal of each saga. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// See [`SagaClient`].
+    pub async fn changeable(mut self, repair: &SagaRepair) -> Result<Self> {
+        for members in mem::take(&mut self.members).chunks(CONCURRENCY) {
+            let reads: Vec<_> =
+                members.iter().map(|it| self.client.verdict(&self.query, &it.id, repair)).collect();
+            let verdicts = try_join_all(reads).await?;
+            for (member, verdict) in members.iter().cloned().zip(verdicts) {
+                match verdict {
+                    Verdict::Refused(reason) => {
+                        self.refusing.push(Skipped { id: member.id, reason });
+                    }
+                    Verdict::Needless if !self.repairs_children => {}
+                    Verdict::Needless | Verdict::Applies => self.members.push(member),
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    /// The sagas that [`changeable`](Self::changeable) has left out, because they would refuse the repair.
+    #[must_use]
+    pub fn refusing(&self) -> &[Skipped] {
+        &self.refusing
+    }
+
     /// Keeps only the first `count` sagas.
     #[must_use]
     pub fn first(mut self, count: usize) -> Self {
+        if let Some(next) = self.members.get(count) {
+            self.refusing.retain(|it| it.id < next.id);
+        }
         self.members.truncate(count);
         self
     }
@@ -163,6 +200,7 @@ impl SagaSelection {
             }
         };
         let mut report = selection::apply(self.client.store(), &ids, options, repair_one).await?;
+        report.skipped.extend_from_slice(&self.refusing);
         let has_children =
             self.repairs_children || matches!(repair, SagaRepair::Pause | SagaRepair::Resume);
         if has_children && report.failure.is_none() {
@@ -190,9 +228,11 @@ impl SagaSelection {
             SagaRepair::Retry => client.retry(id).await?,
             SagaRepair::Rerun => client.rerun(id).await?,
             SagaRepair::Answer(result) => {
-                client.answer(id, self.named_step(id, false).await?, result).await?;
+                client.answer(id, client.named_step(&self.query, id, false).await?, result).await?;
             }
-            SagaRepair::Skip => client.skip(id, self.named_step(id, true).await?).await?,
+            SagaRepair::Skip => {
+                client.skip(id, client.named_step(&self.query, id, true).await?).await?;
+            }
             SagaRepair::Cancel(reason) => client.cancel(id, reason).await?,
             SagaRepair::Pause => client.pause_alone(id).await?,
             SagaRepair::Resume => client.resume_alone(id).await?,
@@ -204,41 +244,9 @@ impl SagaSelection {
     }
 
     async fn restart(&self, info: &SagaInfo) -> Result<Step> {
-        if let Some(Err(error)) = &info.result
-            && matches!(error.class(), ErrorClass::Cancelled | ErrorClass::Rejected)
-            && self.query.error_code.as_deref() != Some(error.code())
-        {
-            let code = error.code();
-            return Ok(Step::Skipped(format!(
-                "it was cancelled or rejected; to restart it anyway, select the code {code}"
-            )));
-        }
-        if self.client.restarted_as(info).await?.is_some() {
-            return Ok(Step::Skipped("it has been restarted already".to_owned()));
+        if let Some(reason) = self.client.restart_refusal(&self.query, info).await? {
+            return Ok(Step::Skipped(reason));
         }
         Ok(Step::Done(format!("restarted as {}", self.client.restart(&info.id).await?)))
-    }
-
-    async fn named_step(&self, saga_id: &str, is_undo: bool) -> Result<StepId> {
-        let progress: Progress = self.client.history(saga_id).await?.iter().collect();
-        let (effects, name) = (progress.effects(), self.query.step.as_deref().unwrap_or_default());
-        let is_meant = |step: &StepId| match is_undo {
-            true => {
-                effects.contains(&Effect::Undo(*step))
-                    && progress.has_name(Effect::Undo(*step), name)
-            }
-            false => {
-                progress.steps[*step].status == StepStatus::Running
-                    && progress.has_name(Effect::Execute(*step), name)
-            }
-        };
-        match (0..progress.steps.len()).filter(is_meant).collect::<Vec<_>>()[..] {
-            [step] => Ok(step),
-            _ => Err(Error::new(
-                ErrorKind::Invalid,
-                "repair",
-                "it has no such step in progress, or several",
-            )),
-        }
     }
 }

@@ -13,7 +13,9 @@ use super::{
 };
 use crate::{
     message::MessageId,
-    work_queue::{CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, TaskQuery, Tasks},
+    work_queue::{
+        CancelOutcome, ChangeOutcome, PayloadEdit, StoredStatus, TaskInfo, TaskQuery, Tasks,
+    },
 };
 
 /// What to do with each task of a [`TaskSelection`].
@@ -26,6 +28,8 @@ pub enum TaskRepair {
     Reschedule(DateTime<Utc>),
     /// [`Tasks::replace_json`]
     Replace(Value),
+    /// [`Tasks::edit`]. It skips the tasks that were changed since they were counted.
+    Edit(PayloadEdit),
     /// [`Tasks::cancel`]
     Cancel,
 }
@@ -59,6 +63,7 @@ struct Member {
     id: MessageId,
     /// Distinguishes it from a later task with the same ID.
     submitted_at: DateTime<Utc>,
+    revision: u64,
     is_waiting: bool,
     next_run_at: Option<DateTime<Utc>>,
     earliest_run_at: Option<DateTime<Utc>>,
@@ -69,6 +74,7 @@ impl Member {
         Self {
             is_waiting: is_waiting(&task),
             submitted_at: task.submitted_at,
+            revision: task.revision,
             next_run_at: task.next_run_at,
             earliest_run_at: task.earliest_run_at,
             id: task.id,
@@ -130,7 +136,10 @@ impl TaskSelection {
         match repair {
             TaskRepair::RunNow => Ok(self.preview_time(now)),
             TaskRepair::Reschedule(time) => Ok(self.preview_time(now.max(*time))),
-            TaskRepair::Replace(payload) => self.preview_payload(payload).await,
+            TaskRepair::Replace(payload) => {
+                self.preview_payload(&PayloadEdit::replace(&payload.to_string())?).await
+            }
+            TaskRepair::Edit(edit) => self.preview_payload(edit).await,
             TaskRepair::Cancel => Ok(TaskRepairPreview::default()),
         }
     }
@@ -148,13 +157,13 @@ impl TaskSelection {
         preview
     }
 
-    async fn preview_payload(&self, payload: &Value) -> Result<TaskRepairPreview> {
+    async fn preview_payload(&self, edit: &PayloadEdit) -> Result<TaskRepairPreview> {
         let mut preview = TaskRepairPreview::default();
         for members in self.members.chunks(CONCURRENCY) {
             let reads: Vec<_> = members.iter().map(|member| self.current(member)).collect();
             for task in try_join_all(reads).await?.into_iter().flatten() {
                 if is_waiting(&task) || (task.is_lost() && task.has_copy) {
-                    preview.add_comparison(task.dropped_fields(payload));
+                    preview.add_comparison(task.dropped_by(edit));
                 }
             }
         }
@@ -194,6 +203,7 @@ impl TaskSelection {
             TaskRepair::RunNow => tasks.run_now(id).await?,
             TaskRepair::Reschedule(time) => tasks.reschedule(id, *time).await?,
             TaskRepair::Replace(payload) => tasks.replace_json(id, payload).await?,
+            TaskRepair::Edit(edit) => tasks.edit(id, self.members[index].revision, edit).await?,
             TaskRepair::Cancel => match tasks.cancel(id).await? {
                 CancelOutcome::TooLate(status) => ChangeOutcome::TooLate(status),
                 CancelOutcome::Requested => {

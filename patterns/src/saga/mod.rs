@@ -171,6 +171,7 @@ mod worker;
 pub use self::{client::within_handler, format::InputFingerprint, worker::StepCommit};
 pub(crate) use self::{
     client::{Descendant, Roots},
+    engine::{Command, Ruling, judge},
     worker::SagaWatch,
 };
 pub use self::{

@@ -113,7 +113,8 @@ pub use options::to_metadata;
 pub use queue::{WorkQueue, WorkQueueBuilder};
 pub use status::{TaskError, TaskProgress, TaskState, TaskStatus};
 pub use stored::{
-    CancelOutcome, ChangeOutcome, StoredStatus, TaskFailure, TaskInfo, TaskPage, TaskQuery, Tasks,
+    CancelOutcome, ChangeOutcome, PayloadEdit, StoredStatus, TaskFailure, TaskInfo, TaskPage,
+    TaskQuery, Tasks,
 };
 pub(crate) use stored::{
     Form, HeldLine, Lines, Merger, dispatched_envelopes, lined_envelope, oldest_unmerged,

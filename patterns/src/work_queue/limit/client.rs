@@ -122,6 +122,21 @@ impl ParkedTasks {
         self.remove_if(queue, |_| true).await
     }
 
+    /// Returns the ID and the key in the store of each task of a queue.
+    pub(crate) async fn ids_and_keys(&self, queue: &Lane) -> Result<Vec<(String, String)>> {
+        let (mut cursor, mut found) = (Some(String::new()), Vec::new());
+        while cursor.is_some() {
+            let page = self.page(queue, &mut cursor).await?;
+            found.extend(page.into_iter().map(|item| (describe(&item).id, item.key)));
+        }
+        Ok(found)
+    }
+
+    pub(crate) async fn remove_keys(&self, queue: &Lane, keys: &[String]) -> Result<u64> {
+        let keys: HashSet<_> = keys.iter().collect();
+        self.remove_if(queue, |item| keys.contains(&item.key)).await
+    }
+
     async fn remove_if(
         &self,
         queue: &Lane,

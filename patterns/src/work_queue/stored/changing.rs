@@ -1,21 +1,24 @@
 //! The methods that give a waiting task another time or payload.
 
+use std::fmt::Display;
+
 use chrono::{DateTime, Utc};
 use postrider_core::{Delay, Error, ErrorKind, MAX_DELAY, Result};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::{
-    StoredStatus, Tasks,
+    PayloadEdit, StoredStatus, Tasks,
     edit::{Decision, Edit, MAX_PAYLOAD_BYTES, NewPayload},
     excerpt::Excerpt,
+    payload::WholeBody,
     record::Record,
     records::Versioned,
     republisher::republish,
     tasks::not_found,
 };
 use crate::{
-    codec::{Codec, CodecError, Limits, notation::is_tag},
+    codec::{Codec, Limits, json_tree::JsonTree, notation::is_tag},
     consumer::Defaults,
     message::MessageId,
     store::Changes,
@@ -46,8 +49,10 @@ impl Tasks {
         self.reschedule(id, self.records().now()).await
     }
 
-    /// Sets when a queued or retrying task runs, by the clock of the store. It keeps its failures, and its time to live
-    /// begins then. A task that was [lost](crate::codes::MESSAGE_LOST) during a delay is published again.
+    /// Sets when a queued or retrying task runs, by the clock of the store. A time in the past means now.
+    /// It keeps its failures, and its time to live begins then.
+    ///
+    /// A task that was [lost](crate::codes::MESSAGE_LOST) during a delay is published again.
     ///
     /// Without a [transport](Self::on), a worker or submitter of the queue publishes the change within 15 seconds.
     /// Not cancellation safe, but idempotent.
@@ -77,7 +82,7 @@ impl Tasks {
             let why = "this broker cannot delay messages (capability `delayed_publish`)";
             return Err(Error::new(ErrorKind::Unsupported, "change", why));
         }
-        self.change(id, |_| Ok(Edit { run_at: Some(time), payload: None })).await
+        self.change(id, |_| Ok(Edit { run_at: Some(time.max(now)), payload: None })).await
     }
 
     /// Replaces the payload of a queued or retrying task, with at most 256 KiB. The task keeps its ID, time, headers and
@@ -110,18 +115,34 @@ impl Tasks {
     ///
     /// As [`replace`](Self::replace), and [`ErrorKind::Unsupported`] if the task has [its own encoding](crate::codec::Encoding).
     pub async fn replace_json(&self, id: &MessageId, payload: &Value) -> Result<ChangeOutcome> {
+        let edit = PayloadEdit::replace(&payload.to_string())?;
+        self.change(id, |record| json_replacement(record, &edit)).await
+    }
+
+    /// As [`replace_json`](Self::replace_json), but only if the task still has the [`revision`](super::TaskInfo::revision) that
+    /// was read. So one operator cannot overwrite the edit of another unseen.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Mismatch`] if the task was changed since
+    /// - [`ErrorKind::Unsupported`] for a merge if the store does not know the [whole payload](super::TaskInfo::payload)
+    /// - [`ErrorKind::Invalid`] for a merge without objects, and for a number that MessagePack would round
+    /// - those of [`replace_json`](Self::replace_json)
+    pub async fn edit(
+        &self,
+        id: &MessageId,
+        revision: u64,
+        edit: &PayloadEdit,
+    ) -> Result<ChangeOutcome> {
         self.change(id, |record| {
-            if record.excerpt.as_ref().is_some_and(|it| it.is_opaque()) {
-                let why = "the task has its own encoding, so its handler would not read JSON";
-                return Err(Error::new(ErrorKind::Unsupported, "change", why));
+            if !record.may_change() {
+                return Ok(Edit::default());
             }
-            let mut edit = replacement(record, Codec::Json, payload, None)?;
-            if record.excerpt.as_deref().is_some_and(Excerpt::accepts_notation)
-                && has_notation(payload)
-            {
-                edit.payload = edit.payload.as_ref().map(in_message_pack).transpose()?;
+            if record.revision() != revision {
+                let why = "the task was changed since it was shown; look at it again, and repeat the edit";
+                return Err(Error::new(ErrorKind::Mismatch, "change", why));
             }
-            Ok(edit)
+            json_replacement(record, edit)
         })
         .await
     }
@@ -170,14 +191,31 @@ impl Tasks {
     }
 }
 
+fn json_replacement(record: &Record, edit: &PayloadEdit) -> Result<Edit> {
+    if record.excerpt.as_ref().is_some_and(|it| it.is_opaque()) {
+        let why = "the task has its own encoding, so its handler would not read JSON";
+        return Err(Error::new(ErrorKind::Unsupported, "change", why));
+    }
+    let old = WholeBody::of(record);
+    let json = edit.apply(old.as_ref())?;
+    let tree = serde_json::from_str(&json).and_then(JsonTree::new);
+    let tree = tree.map_err(|error| not_encodable(&error))?;
+    let mut new = replacement(record, Codec::Json, &tree, None)?;
+    let accepts_notation = record.excerpt.as_deref().is_some_and(Excerpt::accepts_notation);
+    if edit.keeps_message_pack(old.as_ref()) || (accepts_notation && has_notation(&tree)) {
+        new.payload = new.payload.as_ref().map(in_message_pack).transpose()?;
+    }
+    Ok(new)
+}
+
 /// Whether a value stands for one that only MessagePack has, such as `{"$hex": "ff"}`.
-fn has_notation(value: &Value) -> bool {
+fn has_notation(value: &JsonTree<'_>) -> bool {
     match value {
-        Value::Array(items) => items.iter().any(has_notation),
-        Value::Object(fields) => fields
+        JsonTree::List(items) => items.iter().any(has_notation),
+        JsonTree::Object(fields) => fields
             .iter()
             .any(|(name, value)| (fields.len() == 1 && is_tag(name)) || has_notation(value)),
-        _ => false,
+        JsonTree::Scalar(_) => false,
     }
 }
 
@@ -188,7 +226,7 @@ fn in_message_pack(json: &NewPayload) -> Result<NewPayload> {
     Ok(NewPayload { content_type: codec.content_type().to_owned(), body, version: json.version })
 }
 
-fn not_encodable(error: &CodecError) -> Error {
+fn not_encodable(error: &impl Display) -> Error {
     Error::new(ErrorKind::Invalid, "change", format!("cannot encode the payload: {error}"))
 }
 
@@ -205,7 +243,7 @@ fn replacement(
         &record.task_type,
         params,
         record.submitted_at,
-        DEFAULT_PRIORITY,
+        WholeBody::of(record).and_then(|old| old.priority()).unwrap_or(DEFAULT_PRIORITY),
     );
     let body = body.map_err(|error| not_encodable(&error))?;
     let payload = NewPayload { content_type: body.content_type.into(), body: body.bytes, version };

@@ -64,8 +64,30 @@ impl Record {
         marks::generation(message) < self.generation
     }
 
+    /// See [`TaskInfo::revision`](super::TaskInfo::revision).
+    pub(super) fn revision(&self) -> u64 {
+        let edit = self.edit.as_deref();
+        let times = [Some(self.submitted_at), edit.and_then(|it| it.run_at)];
+        let times = times.map(|time| time.map_or(0, |it| it.timestamp_micros().cast_unsigned()));
+        let mut hasher = blake3::Hasher::new();
+        for number in times.into_iter().chain([self.generation, self.redrives]) {
+            hasher.update(&number.to_be_bytes());
+        }
+        if let Some(payload) = edit.and_then(|it| it.payload.as_ref()) {
+            hasher.update(&payload.body);
+        }
+        let mut bytes = [0; 8];
+        hasher.finalize_xof().fill(&mut bytes);
+        u64::from_be_bytes(bytes)
+    }
+
     pub(super) const fn is_waiting(&self) -> bool {
         matches!(self.status, StoredStatus::Queued | StoredStatus::Retrying)
+    }
+
+    /// A lost task returns with a change.
+    pub(super) fn may_change(&self) -> bool {
+        self.is_waiting() || (self.is_lost() && self.copy.is_some())
     }
 
     pub(super) fn next_run_at(&self) -> Option<DateTime<Utc>> {
@@ -75,8 +97,7 @@ impl Record {
 
     pub(super) fn edited(&self, edit: &Edit, now: DateTime<Utc>) -> Result<Decision> {
         let refuse = |why| Err(Error::new(ErrorKind::Unsupported, "change", why));
-        let can_return = self.is_lost() && self.copy.is_some();
-        if !self.is_waiting() && !can_return {
+        if !self.may_change() {
             return Ok(Decision::Unchanged(ChangeOutcome::TooLate(self.status)));
         }
         if self.excerpt.is_none() {

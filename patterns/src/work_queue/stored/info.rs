@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::{
-    StoredStatus, TaskFailure,
+    PayloadEdit, StoredStatus, TaskFailure,
     excerpt::Excerpt,
     payload::WholeBody,
     record::{Output, Record},
@@ -53,6 +53,8 @@ pub struct TaskInfo {
     pub next_run_at: Option<DateTime<Utc>>,
     /// The first failed attempt and the latest nine, the oldest first.
     pub failures: Vec<TaskFailure>,
+    /// Differs after each change of its payload or time, and after a redrive. [`Tasks::edit`](crate::Tasks::edit) compares it.
+    pub revision: u64,
     /// Whether the store can publish its message again.
     pub(crate) has_copy: bool,
     /// The earliest time to which a change can move it, if any. Without a copy, that is when its message arrives.
@@ -68,6 +70,7 @@ impl TaskInfo {
         Self {
             id,
             next_run_at: record.next_run_at(),
+            revision: record.revision(),
             has_copy: record.copy.is_some(),
             earliest_run_at: match record.copy {
                 Some(_) => Some(DateTime::<Utc>::MIN_UTC),
@@ -154,6 +157,22 @@ impl TaskInfo {
     #[must_use]
     pub fn dropped_fields(&self, replacement: &Value) -> Option<Vec<String>> {
         self.body.as_ref()?.dropped_fields(&replacement.to_string())
+    }
+
+    /// Returns the whole payload as it would be after an edit.
+    ///
+    /// # Errors
+    ///
+    /// For a merge, as [`Tasks::edit`](crate::Tasks::edit).
+    pub fn edited_payload(&self, edit: &PayloadEdit) -> postrider_core::Result<ReadableBody> {
+        Ok(ReadableBody::new(None, edit.apply(self.body.as_deref())?.as_bytes()))
+    }
+
+    /// As [`dropped_fields`](Self::dropped_fields), for an edit.
+    #[must_use]
+    pub fn dropped_by(&self, edit: &PayloadEdit) -> Option<Vec<String>> {
+        let old = self.body.as_deref()?;
+        old.dropped_fields(&edit.apply(Some(old)).ok()?)
     }
 
     /// Frees up to 256 KiB, for a caller that keeps many tasks.

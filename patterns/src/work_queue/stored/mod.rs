@@ -22,6 +22,7 @@ mod marks;
 mod merger;
 mod notices;
 mod payload;
+mod payload_edit;
 mod presence;
 mod record;
 mod recorder;
@@ -50,6 +51,7 @@ pub use self::{
     failures::TaskFailure,
     info::{CancelOutcome, TaskInfo, TaskPage, TaskQuery},
     listing::TaskCount,
+    payload_edit::PayloadEdit,
     status::StoredStatus,
     tasks::Tasks,
 };

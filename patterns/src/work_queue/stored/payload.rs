@@ -43,8 +43,20 @@ impl WholeBody {
         params.unwrap_or(body)
     }
 
+    pub(super) fn codec(&self) -> Option<Codec> {
+        Codec::of(self.content_type.as_deref(), &self.bytes).ok()
+    }
+
+    /// The priority in the envelope, which workers in other languages read.
+    pub(super) fn priority(&self) -> Option<u8> {
+        let body = ReadableBody::new(self.content_type.as_deref(), &self.bytes);
+        params_of(body.as_str())?;
+        let fields: Fields<'_> = serde_json::from_str(body.as_str()).ok()?;
+        fields.get("priority")?.get().parse().ok()
+    }
+
     pub(super) fn dropped_fields(&self, new: &str) -> Option<Vec<String>> {
-        let codec = Codec::of(self.content_type.as_deref(), &self.bytes).ok()?;
+        let codec = self.codec()?;
         let ReadableBody::Json(old) = self.payload() else { return None };
         dropped_between(&old, new, codec)
     }
