@@ -155,7 +155,11 @@ impl Engine {
             Input::Rerun(step) => self.rerun(*step),
             Input::Skip(step) => match judge(Command::Skip(*step)) {
                 // The later undo was not due when the client judged the skip.
-                Ruling::Accepted | Ruling::Premature(_) => self.skip_undo(*step, now),
+                Ruling::Accepted | Ruling::Premature(_) => {
+                    if let Some(entry) = self.execution.undone(*step, now) {
+                        self.add(entry.skipped());
+                    }
+                }
                 Ruling::Deferred | Ruling::Needless(_) | Ruling::Refused(_) => {}
             },
             // Its journal is missing, so it would end as if nothing had to be undone.

@@ -6,7 +6,9 @@ use chrono::{DateTime, Utc, serde::ts_milliseconds};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{encoded::Encoded, input_fingerprint::InputFingerprint, payload::Payload};
+use super::{
+    encoded::Encoded, input_fingerprint::InputFingerprint, patches::SKIPPED, payload::Payload,
+};
 use crate::{error::HandlerError, rpc::Request};
 
 /// The service of a call that is a command.
@@ -94,6 +96,17 @@ pub(crate) const fn is_zero(number: &u64) -> bool {
 }
 
 impl JournalEntry {
+    /// Whether the entry records an undo that has not run, because an operator has [skipped](crate::saga::SagaClient::skip) it.
+    #[must_use]
+    pub fn is_skipped_undo(&self) -> bool {
+        self.patches.contains(SKIPPED)
+    }
+
+    pub(crate) fn skipped(mut self) -> Self {
+        self.patches.insert(SKIPPED.to_owned());
+        self
+    }
+
     pub(crate) fn new(at: DateTime<Utc>, cause: Cause) -> Self {
         let (steps, dropped, patches) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         Self {

@@ -7,7 +7,7 @@
 //! | a command, or a signal to another saga | a call to a reserved service; see [`journal`] |
 //! | the version of a request | a suffix of its method |
 //! | the number of an equal step | a suffix of its key |
-//! | the mark of an unsettled result | a retired [patch](patches) |
+//! | the mark of an unsettled result, or of a skipped undo | a retired [patch](patches) |
 //! | the position and the arrival of an event, the progress of a subscription, a restart | a receipt; see [`inbox`] |
 
 mod condition;

@@ -9,6 +9,9 @@ const RETIRED: &str = "postrider.retired/";
 /// patch.
 pub(crate) const UNSETTLED: &str = "postrider.retired/#unsettled";
 
+/// Marks the entry of an undo that an operator has skipped, in the same form.
+pub(crate) const SKIPPED: &str = "postrider.retired/#skipped";
+
 #[derive(Default)]
 pub(crate) struct Patches {
     /// The marks of the replayed turns.
