@@ -32,15 +32,36 @@ pub(crate) fn text_of(content_type: Option<&str>, body: &[u8]) -> String {
     }
 }
 
-/// Returns about where `text` has `wanted`, in any case.
+/// Returns about where `text` has `wanted`, in any case. A number matches only a whole number, so `500` does not find `5000`.
 pub(crate) fn find(text: &str, wanted: &str) -> Option<usize> {
     let (text, wanted) = (text.to_lowercase(), wanted.to_lowercase());
+    let find = |wanted: &str| {
+        let is_whole =
+            |at: &usize| !splits_number(&text[..*at], wanted, &text[at + wanted.len()..]);
+        text.match_indices(wanted).map(|(at, _)| at).find(is_whole)
+    };
     // Operators copy fields from indented JSON, and type values without its escapes.
     let escaped = || wanted.replace('\\', r"\\").replace('"', "\\\"");
     let has_syntax = wanted.contains(['"', '\\']);
-    let other_forms =
-        || text.find(&wanted.replace("\": ", "\":")).or_else(|| text.find(&escaped()));
-    text.find(&wanted).or_else(|| has_syntax.then(other_forms)?)
+    let other_forms = || find(&wanted.replace("\": ", "\":")).or_else(|| find(&escaped()));
+    find(&wanted).or_else(|| has_syntax.then(other_forms)?)
+}
+
+/// Whether a match begins or ends within a number. A word with letters, such as a hexadecimal ID, is no number.
+fn splits_number(before: &str, found: &str, after: &str) -> bool {
+    /// Whether the word that the characters begin with consists of digits.
+    fn is_number(chars: impl Iterator<Item = char>) -> bool {
+        let mut word = chars.take_while(char::is_ascii_alphanumeric).peekable();
+        word.peek().is_some() && word.all(|it| it.is_ascii_digit())
+    }
+    let is_numeric = |it: char| it.is_ascii_digit() || matches!(it, '-' | '.');
+    let is_value = found.ends_with(|it: char| it.is_ascii_digit())
+        && found.trim_end_matches(is_numeric).trim_end().ends_with("\":");
+    // The value of a field may go on with a fraction or an exponent, or beyond the end of an excerpt.
+    (is_value
+        && after.chars().next().is_none_or(|it| it.is_ascii_digit() || matches!(it, '.' | 'e')))
+        || (is_number(found.chars().rev()) && is_number(after.chars()))
+        || (is_number(found.chars()) && is_number(before.chars().rev()))
 }
 
 /// Returns one line of the [text](text_of) of a body: around `wanted`, or else the beginning of its payload.
@@ -61,6 +82,25 @@ pub(crate) fn preview(body: &str, wanted: &str) -> String {
 mod tests {
     use super::*;
     use crate::Codec;
+
+    #[test]
+    fn a_number_matches_only_a_whole_number() {
+        for (wanted, found, others) in [
+            (
+                r#""cents":500"#,
+                r#"{"a":{"cents":5000},"cents":500}"#,
+                r#"{"cents":5000} {"cents":500.5} {"cents":500e3} {"cents":500"#,
+            ),
+            (r#""cents": 2.5"#, r#"{"cents":2.5,"a":1}"#, r#"{"cents":2.55}"#),
+            ("500", "it costs 500.", "5000 1500"),
+            ("order-1", "order-1/7", "order-17"),
+            ("order=2", "order=2", "order=21"),
+            ("019", "0198c5a2-7f00", "0198-7f00"),
+        ] {
+            assert!(find(found, wanted).is_some(), "{wanted}");
+            assert_eq!(find(others, wanted), None, "{wanted}");
+        }
+    }
 
     #[test]
     fn finds_what_an_operator_sees_in_either_codec() {

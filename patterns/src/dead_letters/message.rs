@@ -110,7 +110,8 @@ impl DeadMessage {
         self.message().headers.iter().map(|(name, value)| (name, header_text(value)))
     }
 
-    /// Whether an ID, the type, the key, a header (as `name=value`) or the body (as JSON) has this text, in any case.
+    /// Whether an ID, the type, the key, a header (as `name=value`) or the body (as JSON) has this text, in any case. A number
+    /// matches only a whole number.
     #[must_use]
     pub fn contains(&self, text: &str) -> bool {
         let Message { correlation_id, causation_id, message_type, key, .. } = self.message();
