@@ -72,9 +72,9 @@ pub(crate) struct Migrate {
     /// Delivery limit of the new queues
     #[arg(long, value_name = "NUMBER", default_value_t = Queue::DEFAULT_DELIVERY_LIMIT)]
     delivery_limit: u32,
-    /// How long delayed retries may still return to a subscription that was not ordered
-    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-    wait: u64,
+    /// How long to wait for delayed retries: the longest delay of the retry policy. Adding an order needs it while events may wait for one
+    #[arg(long, value_name = "SECONDS")]
+    wait: Option<u64>,
     /// Prefix of the service's names. QUEUE includes it
     #[arg(long, default_value = "")]
     prefix: String,
@@ -178,9 +178,9 @@ async fn migrate(arguments: Migrate) -> Result<String> {
     if let Some(exchange) = exchange {
         naming = naming.with_template(NameTemplate::EventExchange, exchange);
     }
-    let mut migration = Migration::new(queue, key)
-        .delivery_limit(delivery_limit)
-        .wait_for_retries(Duration::from_secs(wait));
+    let mut migration = Migration::new(queue, key).delivery_limit(delivery_limit);
+    migration =
+        wait.map(Duration::from_secs).into_iter().fold(migration, Migration::wait_for_retries);
     if partitions > 0 {
         migration = migration.ordered_by_key(partitions);
     }

@@ -16,7 +16,7 @@ use postrider_core::{
     Address, Consumer, ConsumerOptions, Delivery, Envelope, Error, ErrorKind, Exchange,
     HeaderValue, Headers, Publisher, PublisherOptions, Queue, Result, Topology, Transport,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     partitions::{Partitions, existing_queues, exists, has_exchange},
@@ -68,7 +68,7 @@ pub struct Migration {
     pub(super) keys: Vec<String>,
     pub(super) partitions: Option<u32>,
     pub(super) delivery_limit: u32,
-    pub(super) wait: Duration,
+    pub(super) wait: Option<Duration>,
 }
 
 impl Migration {
@@ -80,7 +80,7 @@ impl Migration {
             keys: keys.into_iter().map(Into::into).collect(),
             partitions: None,
             delivery_limit: Queue::DEFAULT_DELIVERY_LIMIT,
-            wait: Duration::ZERO,
+            wait: None,
         }
     }
 
@@ -96,11 +96,13 @@ impl Migration {
         self
     }
 
-    /// Sets how long delayed retries may still return to the queue of a subscription that was not ordered. The broker does not
-    /// show them, so set the longest delay of its retry policy, less the time since it has stopped. Events without a
-    /// handler need 30 seconds. Default: zero.
+    /// Sets how long to wait for the delayed retries of a subscription that was not ordered. Set the longest delay of its retry
+    /// policy. Events without a handler need 30 seconds.
+    ///
+    /// Adding an order needs this on RabbitMQ and NATS, which do not count delayed events. Other brokers need it only while
+    /// they have some, and the wait ends with the last one.
     pub fn wait_for_retries(mut self, time: Duration) -> Self {
-        self.wait = time;
+        self.wait = Some(time);
         self
     }
 
@@ -117,6 +119,7 @@ impl Migration {
     /// - [`ErrorKind::Conflict`] if a queue has dead letters, which would no longer block their keys or find their queue
     /// - [`ErrorKind::Conflict`] if an old queue has another binding, or producers that send to it directly. No event is lost,
     ///   and the migration can be repeated
+    /// - [`ErrorKind::Conflict`] if events wait for a retry, or may do so, beyond [`wait_for_retries`](Self::wait_for_retries)
     /// - [`ErrorKind::Mismatch`] if the old queue was declared by another program
     /// - the errors of the transport
     pub async fn run(self, transport: &Arc<dyn Transport>) -> Result<u64> {
@@ -154,15 +157,19 @@ impl Migration {
         if has_plain && wanted.is_some() {
             self.check_own_queue(&**transport, naming).await?;
             mover.check_unused(&plain).await?;
+            if self.wait.is_none() && mover.delayed(&plain).await?.is_none() {
+                let why = "events may wait for a retry, which this broker does not show; set `--wait` or \
+                           `wait_for_retries` to the longest delay of the retry policy";
+                return Err(self.error(ErrorKind::Conflict, why));
+            }
         }
         let mut moved = 0;
         if !keeps_partitions {
             mover.check_unused(&partitions).await?;
-            moved += mover.switch(&partitions, None, Duration::ZERO).await?;
+            moved += mover.switch(&partitions, None, false).await?;
         }
         if wanted.is_some() && (has_plain || !keeps_partitions) {
-            let wait = if has_plain { self.wait } else { Duration::ZERO };
-            moved += mover.switch(&plain, wanted.as_ref(), wait).await?;
+            moved += mover.switch(&plain, wanted.as_ref(), has_plain).await?;
         }
         if let Some(wanted) = &wanted {
             // A provisioned subscription would take them for another number of partitions.
@@ -217,8 +224,8 @@ impl Migration {
         if self.delivery_limit != Queue::DEFAULT_DELIVERY_LIMIT {
             option("delivery-limit", self.delivery_limit.to_string());
         }
-        if !self.wait.is_zero() {
-            option("wait", self.wait.as_millis().div_ceil(1_000).to_string());
+        if let Some(wait) = self.wait {
+            option("wait", wait.as_millis().div_ceil(1_000).to_string());
         }
         let (prefix, exchange) = (naming.prefix(), naming.event_exchange());
         let mut of_command = Naming::default().prefixed(prefix);
@@ -263,6 +270,38 @@ impl Mover<'_> {
         Ok(info.map_or((0, 0), |info| (info.ready, info.consumers)))
     }
 
+    /// Returns the number of events that will return to the queues, if the broker counts them.
+    async fn delayed(&self, queues: &[String]) -> Result<Option<u64>> {
+        let mut counts = Vec::new();
+        for queue in queues {
+            counts.extend(self.transport.queue_info(queue).await?.map(|info| info.delayed));
+        }
+        Ok(counts.into_iter().sum())
+    }
+
+    /// Returns whether delayed events may still return to the queues. Fails if some are known to come too late.
+    async fn awaits_retries(
+        &self,
+        queues: &[String],
+        may_retry: bool,
+        end: Instant,
+    ) -> Result<bool> {
+        let has_time = self.transport.env().now() < end;
+        match self.delayed(queues).await? {
+            None => Ok(may_retry && has_time),
+            Some(0) => Ok(false),
+            Some(_) if has_time => Ok(true),
+            Some(count) => {
+                let why = format!(
+                    "events that wait for a retry would be lost with the old queue: {count}; migrate again with \
+                     `--wait` or `wait_for_retries` set to the longest delay of the retry policy"
+                );
+                Err(Error::new(ErrorKind::Conflict, "migrate", why)
+                    .with_context("queue", self.migration.queue.clone()))
+            }
+        }
+    }
+
     async fn check_unused(&self, queues: &[String]) -> Result<()> {
         for queue in queues {
             let refuse =
@@ -280,12 +319,12 @@ impl Mover<'_> {
     }
 
     /// The old queues receive events until they are almost empty, so that new events stay behind the moved ones. Without
-    /// `new` partitions, `queues` are the old ones.
+    /// `new` partitions, `queues` are the old ones. Only a subscription without partitions delays its retries in the broker.
     async fn switch(
         &self,
         queues: &[String],
         new: Option<&Partitions>,
-        wait: Duration,
+        may_retry: bool,
     ) -> Result<u64> {
         let (exchange, env) = (self.naming.event_exchange(), self.transport.env());
         let is_inlet = |binding: &postrider_core::Binding| binding.exchange == exchange;
@@ -294,9 +333,10 @@ impl Mover<'_> {
         (inlets.bindings, topology.bindings) = topology.bindings.into_iter().partition(is_inlet);
         old_inlets.bindings = self.migration.topology(self.naming, None).bindings;
         old_inlets.bindings.retain(is_inlet);
+        let retries_due = env.deadline(self.migration.wait.unwrap_or_default());
+        // Without a wait, this fails before anything has changed.
+        self.awaits_retries(queues, may_retry, retries_due).await?;
         declare(self.transport, self.naming, &topology).await?;
-
-        let retries_due = env.deadline(wait);
         let (mut sources, mut moved) = (Vec::new(), 0);
         for queue in queues {
             // First, because the events that wait for a handler are the older ones.
@@ -311,7 +351,7 @@ impl Mover<'_> {
         for round in 0.. {
             let drained = sources.iter_mut().map(|(queue, it)| self.drain(queue, it, new));
             moved += join_all(drained).await.into_iter().sum::<Result<u64>>()?;
-            if round > 0 && env.now() >= retries_due {
+            if round > 0 && !self.awaits_retries(queues, may_retry, retries_due).await? {
                 break;
             }
         }

@@ -92,7 +92,7 @@ impl SubscriptionQueues {
             _ => return Ok(()),
         };
         // Partitions have no delayed retries.
-        migration.wait = Duration::ZERO;
+        migration.wait = None;
         Err(migration.needed(naming, why))
     }
 
@@ -141,10 +141,12 @@ pub(super) fn migration(subscription: &Subscription, queue: &str) -> Option<Migr
         keys: subscription.handlers.iter().map(|handler| handler.key.clone()).collect(),
         partitions: subscription.partitions,
         delivery_limit: subscription.delivery_limit,
-        wait: subscription
-            .retry
-            .longest_delay()
-            .max(subscription.settings.handler_wait.min(MAX_PASS_DELAY)),
+        wait: Some(
+            subscription
+                .retry
+                .longest_delay()
+                .max(subscription.settings.handler_wait.min(MAX_PASS_DELAY)),
+        ),
     })
 }
 

@@ -61,7 +61,7 @@ fn queue(world: &World) -> String {
 }
 
 fn migration(world: &World, partitions: u32) -> Migration {
-    let migration = Migration::new(queue(world), [Booked::TYPE]);
+    let migration = Migration::new(queue(world), [Booked::TYPE]).wait_for_retries(Duration::ZERO);
     if partitions == 0 { migration } else { migration.ordered_by_key(partitions) }
 }
 
