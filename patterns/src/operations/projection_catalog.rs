@@ -102,10 +102,14 @@ impl ProjectionCatalog {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::NotFound`] unless a projection has exactly this name, and those of the store.
+    /// [`ErrorKind::NotFound`] unless a projection has exactly this name, [`ErrorKind::Invalid`] for the rebuild of a
+    /// replaced one, and those of the store.
     pub async fn exactly(&self, operation: &'static str, name: &str) -> Result<ProjectionStatus> {
         check_text(operation, name)?;
         if let Some(status) = Projection::status(&self.store, name).await? {
+            if operation == "rebuild" {
+                Projection::check_not_replaced(&self.store, name).await?;
+            }
             return Ok(status);
         }
         let versions: Vec<_> =
@@ -119,6 +123,15 @@ impl ProjectionCatalog {
             "no projection has this name".to_owned()
         };
         Err(Error::new(ErrorKind::NotFound, operation, why).with_context("projection", name))
+    }
+
+    /// Counts the stored rows of the view with exactly this name.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store.
+    pub async fn count_rows(&self, view: &str) -> Result<u64> {
+        self.store.count_items(&format!("{VIEW}{view}")).await
     }
 
     /// Returns whether a projection needs a running instance. The name may lack its version.

@@ -35,13 +35,26 @@ impl Projection {
     /// # Errors
     ///
     /// [`ErrorKind::NotFound`] if no projection with this name has run, [`ErrorKind::Invalid`] if one of `other_views` has the name
-    /// of another projection, or has no rows, which suggests a wrong name. Also the errors of the store.
+    /// of another projection, or has no rows, which suggests a wrong name, and if another version has
+    /// [replaced](super::ProjectionStatus::replaced_by) the projection. Also the errors of the store.
     pub async fn rebuild(
         store: &Arc<dyn Store>,
         name: &str,
         other_views: &[String],
     ) -> Result<u64> {
+        Self::check_not_replaced(store, name).await?;
         clear(&**store, "rebuild", name, other_views).await
+    }
+
+    /// Nothing would fill a replaced projection again, and a rollback needs its rows.
+    pub(crate) async fn check_not_replaced(store: &Arc<dyn Store>, name: &str) -> Result<()> {
+        let status = Self::list(store).await?.into_iter().find(|status| status.name == name);
+        let Some(other) = status.and_then(|status| status.replaced_by) else { return Ok(()) };
+        let why = format!(
+            "'{other}' has replaced this projection, so nothing would fill it again; rebuild that one, or remove this \
+             one when no rollback needs it"
+        );
+        Err(Error::new(ErrorKind::Invalid, "rebuild", why).with_context("projection", name))
     }
 }
 
