@@ -92,7 +92,7 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
         let mut message = format!("queue '{}' has {letters}", queue.name);
         if let Some(error) = latest_error(service, part, queue) {
             let error = truncate(&error.message, MAX_MESSAGE_BYTES);
-            message = format!("{message}; the latest failed with {error}");
+            message = format!("{message}; its last failure was {error}");
         }
         let problem = FleetProblem::new(Severity::Notice, ProblemKind::DeadLetters, message);
         Some(about(problem, service, part, queue))
@@ -102,7 +102,8 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
 
 /// Returns the error of a part's latest dead letter, unless that may have been discarded or redriven.
 ///
-/// It judges by counts, because reading the dead letters would hide them from other tools.
+/// It judges by counts, because reading the dead letters would hide them from other tools. Counts miss a removal while
+/// another instance adds a dead letter, so the message does not claim that this one is still there.
 fn latest_error<'a>(
     service: &'a ServiceOverview,
     part: &str,
@@ -113,8 +114,9 @@ fn latest_error<'a>(
     let (writer, error) = errors.max_by_key(|(_, error)| error.at)?;
     let may_be_gone = writer.queues.iter().any(|sampled| {
         // The survey's count is newer than that of the instance.
+        let added = sampled.uncounted_dead_letters.unwrap_or(0);
         let has_shrunk = sampled.dead_letter_queue == queue.dead_letter_queue
-            && sampled.dead_letters > queue.dead_letters;
+            && sampled.dead_letters.map(|count| count.saturating_add(added)) > queue.dead_letters;
         has_shrunk || sampled.dead_letters_removed_at >= Some(error.at)
     });
     (!may_be_gone).then_some(error)

@@ -148,5 +148,9 @@ fn queue(entry: &QueueEntry, consumers: &[ConsumerHealth]) -> QueueSnapshot {
         dead_letter_queue: entry.queue.dead_letter_queue.clone(),
         dead_letters: letters.map(|it| it.count),
         dead_letters_removed_at: letters.and_then(|it| it.removed_at),
+        uncounted_dead_letters: letters
+            .zip(entry.gauge.as_ref())
+            .map(|(it, gauge)| it.added_by(gauge))
+            .filter(|count| *count > 0),
     }
 }

@@ -143,6 +143,9 @@ pub struct QueueSnapshot {
     /// [dead letter](PartSnapshot::last_dead_letter) from before that time may be gone.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters_removed_at: Option<DateTime<Utc>>,
+    /// The dead letters that this instance has written since it has counted the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) uncounted_dead_letters: Option<u64>,
 }
 
 /// The messages in an outbox. The numbers are some seconds old, and all instances share them.

@@ -33,6 +33,15 @@ pub(in crate::service) struct DeadLetterCount {
     pub(in crate::service) count: u64,
     /// When a reading last found fewer dead letters than expected.
     pub(in crate::service) removed_at: Option<DateTime<Utc>>,
+    /// By the time of the count, if its loop has no other queue.
+    written: Option<Written>,
+}
+
+impl DeadLetterCount {
+    /// Returns how many dead letters the loop has written since the count.
+    pub(in crate::service) fn added_by(self, gauge: &Gauge) -> u64 {
+        self.written.map_or(0, |earlier| Written::by(gauge).since(earlier))
+    }
 }
 
 /// The dead letters that a loop has written since its start.
@@ -106,6 +115,7 @@ impl Sampler {
         let [part, queue, dead_letter_queue] = [part, queue, dead_letter_queue].map(str::to_owned);
         self.add(|output| async move {
             let (mut count, mut hidden_for) = (0, Duration::ZERO);
+            let has_writer = writer.is_some();
             let written = move || writer.as_ref().map(Written::by).unwrap_or_default();
             let (mut last_count, mut last_written, mut removed_at) = (0_u64, written(), None);
             loop {
@@ -129,7 +139,12 @@ impl Sampler {
                         .of_part(&part)
                         .about(&queue)
                 });
-                output.send_replace(Reading::new(DeadLetterCount { count, removed_at }, problem));
+                let letters = DeadLetterCount {
+                    count,
+                    removed_at,
+                    written: has_writer.then_some(last_written),
+                };
+                output.send_replace(Reading::new(letters, problem));
                 sleep(INTERVAL).await;
             }
         })

@@ -135,7 +135,7 @@ async fn omits_the_error_of_a_discarded_dead_letter(world: &World) {
         world.submit(&transport, [number]).await;
         sleep(SECOND * 5).await;
     }
-    expect("2 dead letters; the latest failed with INVALID: fault 2").await;
+    expect("2 dead letters; its last failure was INVALID: fault 2").await;
 
     assert_eq!(
         letters.discard(&DeadLetterFilter::all().containing("fault 2")).await.unwrap().done,
@@ -148,11 +148,12 @@ async fn omits_the_error_of_a_discarded_dead_letter(world: &World) {
     // This one comes and goes between two readings of the instance.
     world.submit(&transport, [3]).await;
     sleep(SECOND / 10).await;
-    expect("2 dead letters; the latest failed with INVALID: fault 3").await;
+    expect("2 dead letters; its last failure was INVALID: fault 3").await;
     assert_eq!(
         letters.discard(&DeadLetterFilter::all().containing("fault 3")).await.unwrap().done,
         1
     );
+    expect("has 1 dead letter").await;
     sleep(SECOND * 5).await;
     expect("has 1 dead letter").await;
 }
