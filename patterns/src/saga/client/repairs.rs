@@ -48,6 +48,16 @@ impl SagaClient {
         let info = self.status(saga_id).await?;
         if let Ruling::Needless(reason) = judge(Command::Retry, info.as_ref(), &Progress::default())
         {
+            let children = match &info {
+                Some(info) => Box::pin(self.troubled_children(info)).await?,
+                None => Vec::new(),
+            };
+            let Some((child, trouble)) =
+                children.first().and_then(|it| Some((&it.id, it.trouble()?)))
+            else {
+                return Err(refused(saga_id, reason));
+            };
+            let reason = format!("{reason}, but its child '{child}' needs the repair: {trouble}");
             return Err(refused(saga_id, reason));
         }
         self.command(saga_id, Command::Retry, None).await
