@@ -305,7 +305,7 @@ impl Schedule {
         &self.name
     }
 
-    pub(super) fn invalid(&self, reason: String) -> Error {
+    fn invalid(&self, reason: String) -> Error {
         Error::new(ErrorKind::Invalid, "start", reason).with_context("schedule", self.name.clone())
     }
 }

@@ -11,7 +11,7 @@ use super::{
     info::{ScheduleInfo, SchedulePage},
     policy::MAX_LATENESS,
     record::{Record, Request},
-    run_time::StoredTask,
+    run_time::{Stored, StoredTask},
     slot::qualified,
 };
 use crate::{
@@ -164,8 +164,19 @@ impl Schedules {
     }
 
     async fn store_schedule(&self, schedule: &Schedule, task: StoredTask) -> Result<()> {
-        let (name, stored) = (schedule.name(), schedule.to_stored(task)?);
-        let checked = Schedule::check_stored(name, &stored).map_err(|why| schedule.invalid(why))?;
+        self.save(schedule.name(), &schedule.to_stored(task)?, None).await
+    }
+
+    /// With `replaced`, it fails unless that is still the stored schedule.
+    pub(super) async fn save(
+        &self,
+        name: &str,
+        stored: &Stored,
+        replaced: Option<&Stored>,
+    ) -> Result<()> {
+        let checked = Schedule::check_stored(name, stored).map_err(|why| {
+            Error::new(ErrorKind::Invalid, "set", why).with_context("schedule", name)
+        })?;
         if !self.store.supports(StoreFeature::Tenants) {
             let why = "schedules that are set at run time need a store with the feature Tenants";
             return Err(self.refusal(ErrorKind::Unsupported, "set", name, why));
@@ -178,6 +189,10 @@ impl Schedules {
         loop {
             let mut record =
                 Record::decode(self.store.item(RUN_TIME_SCHEDULE, &key).await?.as_ref())?;
+            if replaced.is_some() && record.stored.as_ref() != replaced {
+                let why = "the schedule was changed since it was read; look at it again, and repeat the change";
+                return Err(self.refusal(ErrorKind::Mismatch, "set", name, why));
+            }
             if record.definition.as_ref() != Some(&checked.definition) {
                 record.redefine(&checked.definition);
             }
@@ -290,7 +305,7 @@ impl Schedules {
     }
 
     /// Returns the kind and the item of the schedule that operators know by this name.
-    async fn find(&self, name: &str) -> Result<Option<(&'static str, Item)>> {
+    pub(super) async fn find(&self, name: &str) -> Result<Option<(&'static str, Item)>> {
         let key = self.tenant.item_key(name);
         if key.len() > MAX_KEY_BYTES || name.contains('\0') {
             return Ok(None);

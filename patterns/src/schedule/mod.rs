@@ -68,6 +68,7 @@ mod client;
 #[cfg(feature = "cron")]
 mod cron;
 mod describe;
+mod edit;
 mod entry;
 mod info;
 mod instance;
@@ -80,6 +81,8 @@ mod slot;
 mod tick;
 mod timing;
 
+#[doc(hidden)]
+pub use self::edit::{EditedSchedule, ScheduleEdit};
 pub use self::{
     builder::Schedule,
     client::Schedules,

@@ -1,6 +1,6 @@
 //! What the store keeps in place of a program's definition.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::{
+    dead_letters::DeadMessage,
     schedule::{
         Missed, Overlap, Tick,
         action::{Action, Clients, NOT_STORED, check_options},
@@ -53,10 +54,10 @@ enum StoredOverlap {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::schedule) struct StoredTask {
     #[serde(rename = "type")]
-    task_type: String,
+    pub(in crate::schedule) task_type: String,
     /// Without a prefix.
-    queue: String,
-    is_stored: bool,
+    pub(in crate::schedule) queue: String,
+    pub(in crate::schedule) is_stored: bool,
     /// In Base64.
     envelope: String,
 }
@@ -75,6 +76,19 @@ impl StoredTask {
             is_stored: options.retention.is_some(),
             envelope: BASE64_STANDARD.encode(encode_envelope(template)?),
         })
+    }
+
+    /// Returns the task with another payload and the same options, and the fields that it has lost.
+    pub(in crate::schedule) fn with_payload(&self, json: &str) -> Result<(Self, Vec<String>)> {
+        let mut template = self.template()?;
+        let old = DeadMessage::new(Arc::new(template.clone()));
+        let new = old.with_json_body(json)?;
+        if new.readable_body() == old.readable_body() {
+            return Ok((self.clone(), Vec::new()));
+        }
+        template.message = new.message().clone();
+        let envelope = BASE64_STANDARD.encode(encode_envelope(&template)?);
+        Ok((Self { envelope, ..self.clone() }, old.dropped_fields(&new)))
     }
 
     fn template(&self) -> Result<Envelope> {
