@@ -48,6 +48,10 @@ async fn main() -> ExitCode {
     };
     let Err(error) = output.and_then(|text| print(&text)) else { return ExitCode::SUCCESS };
     #[cfg(feature = "operate")]
+    if error.is::<operate::FoundProblems>() {
+        return ExitCode::from(3);
+    }
+    #[cfg(feature = "operate")]
     let error = error.downcast_ref().map(postrider::operations::explain).map_or(error, Into::into);
     // Errors can contain text of messages, which could manipulate the terminal.
     eprintln!("error: {}", error.to_string().replace(is_unprintable, " "));

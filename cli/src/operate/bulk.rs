@@ -1,24 +1,27 @@
-//! What the commands share that change a selection: times, the confirmation, the progress and the report.
+//! What the commands share that change a selection: times, the progress and the report.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    io::{self, IsTerminal},
-    pin::pin,
-};
+use std::{collections::BTreeMap, fmt, pin::pin};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use postrider::{
     core::Env,
-    operations::{ChangeRecord, RepairOptions, RepairReport, explain, future_time, past_time},
+    operations::{
+        ChangeRecord, Proposal, RepairOptions, RepairReport, explain, future_time, past_time,
+        run_time,
+    },
     reexports::{
         chrono::{DateTime, Utc},
         tokio_util::sync::CancellationToken,
     },
 };
 
-use super::{connection::UsageError, output::printable, signals::interrupted};
+use super::{
+    connection::UsageError,
+    consent::{Consent, counted},
+    output::printable,
+    signals::interrupted,
+};
 use crate::Result;
 
 /// The IDs that a text names.
@@ -34,6 +37,10 @@ pub(super) fn parse_future(text: &str) -> std::result::Result<Time, String> {
     future_time(text, Env::system().timestamp()).map_err(|error| error.message().to_owned())
 }
 
+pub(super) fn parse_run_time(text: &str) -> std::result::Result<Time, String> {
+    run_time(text, Env::system().timestamp()).map_err(|error| error.message().to_owned())
+}
+
 #[derive(Args, Default, PartialEq)]
 pub(super) struct Bulk {
     /// Select without further conditions, in place of an ID
@@ -45,9 +52,8 @@ pub(super) struct Bulk {
     /// Maximum number of changes a second
     #[arg(long, alias = "per-second", value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Do not ask after counting the selection
-    #[arg(long)]
-    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) consent: Consent,
 }
 
 impl Bulk {
@@ -68,21 +74,21 @@ impl Bulk {
         self.first.map_or(usize::MAX, |it| it as usize)
     }
 
-    /// Asks whether to `verb` the selection, and runs `repair` until it ends or is interrupted.
-    pub(super) async fn run(
+    /// Asks whether to `verb` the selection, and runs `repair` until it ends or is interrupted. `refusing` counts those that
+    /// the proposal leaves out, and that the report has as skipped.
+    pub(super) async fn run<T>(
         &self,
         verb: &str,
-        ids: Vec<&str>,
+        proposal: Proposal<T>,
+        refusing: u64,
         record: Option<&ChangeRecord>,
-        repair: impl AsyncFnOnce(&RepairOptions) -> postrider::Result<RepairReport>,
+        repair: impl AsyncFnOnce(T, &RepairOptions) -> postrider::Result<RepairReport>,
     ) -> Result<String> {
-        if ids.is_empty() {
-            return Ok("0 selected; nothing was changed\n".to_owned());
-        }
-        confirm(self.yes, &format!("{verb}: {} selected ({})", ids.len(), examples(&ids)))?;
+        let count = proposal.count;
+        let selection = self.consent.confirm(&counted(verb, &proposal), proposal)?;
         // It is drawn only if the standard error is a terminal.
         let style = ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len}")?;
-        let bar = ProgressBar::new(ids.len() as u64).with_style(style);
+        let bar = ProgressBar::new(count).with_style(style);
         let (shown, stop) = (bar.clone(), CancellationToken::new());
         let mut options = RepairOptions::default()
             .with_stop(stop.clone())
@@ -90,7 +96,7 @@ impl Bulk {
         options.per_second = self.rate;
         options.record = record.cloned();
         let signal = interrupted()?;
-        let mut repairing = pin!(repair(&options));
+        let mut repairing = pin!(repair(selection, &options));
         let report = tokio::select! {
             biased;
             report = &mut repairing => report,
@@ -100,7 +106,7 @@ impl Bulk {
             }
         };
         bar.finish_and_clear();
-        describe(&report?, ids.len())
+        describe(&report?, count + refusing)
     }
 }
 
@@ -116,28 +122,16 @@ impl fmt::Display for Incomplete {
 
 impl std::error::Error for Incomplete {}
 
-/// Fails unless the operator agrees to what `question` describes.
-pub(super) fn confirm(is_confirmed: bool, question: &str) -> Result<()> {
-    if is_confirmed {
-        return Ok(());
-    }
-    if !io::stdin().is_terminal() {
-        return Err(format!("{question}. Nothing was changed; add --yes to go ahead").into());
-    }
-    eprint!("{}. Go ahead? [y/N] ", printable(question));
-    let mut answer = String::new();
-    io::stdin().read_line(&mut answer)?;
-    let agrees = matches!(&*answer.trim().to_ascii_lowercase(), "y" | "yes");
-    if agrees { Ok(()) } else { Err("nothing was changed".into()) }
-}
-
 fn examples(ids: &[&str]) -> String {
     let more = if ids.len() > EXAMPLES { ", …" } else { "" };
     format!("{}{more}", ids[..ids.len().min(EXAMPLES)].join(", "))
 }
 
 /// Fails unless all were changed.
-fn describe(report: &RepairReport, total: usize) -> Result<String> {
+fn describe(report: &RepairReport, total: u64) -> Result<String> {
+    if total == 0 {
+        return Ok("0 selected; nothing was changed\n".to_owned());
+    }
     let mut by_reason = BTreeMap::<_, Vec<_>>::new();
     for skipped in &report.skipped {
         by_reason.entry(&skipped.reason).or_default().push(&*skipped.id);

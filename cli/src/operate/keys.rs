@@ -7,13 +7,17 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use postrider::sealed::{KeyCounts, KeyState, KeyStore, Keys};
+use postrider::{
+    operations::Proposal,
+    sealed::{KeyCounts, KeyState, KeyStore, Keys},
+};
 use serde_json::json;
 
 use super::{
-    bulk::confirm,
     connection::{StoreOption, UsageError},
+    consent::Consent,
     output::{self, printable, table},
+    private_file,
 };
 use crate::Result;
 
@@ -31,7 +35,11 @@ pub(crate) struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Print a line with a new root key, for the key file
-    New,
+    New {
+        /// Write it to this new file instead, which only you can read
+        #[arg(long, value_name = "FILE")]
+        out: Option<PathBuf>,
+    },
     /// Count the subjects under each root key
     Status {
         /// The key file. The command then fails unless its keys open those of all subjects
@@ -65,9 +73,8 @@ struct Erase {
     /// Also mark subjects without a key, as after a restore. Otherwise they fail the command
     #[arg(long)]
     unknown_too: bool,
-    /// Do not ask after counting the subjects
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
@@ -80,7 +87,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         Result::Ok(keys)
     };
     match command {
-        Command::New => Ok(Keys::new_line()? + "\n"),
+        Command::New { out } => new(out.as_deref()),
         Command::Status { subject: Some(subject), json, .. } => {
             describe(&open().await?.state(&subject).await?, json)
         }
@@ -97,6 +104,20 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
             rewrap(&open().await?, &keys).await
         }
         Command::Erase(erase) => erase.run(&open().await?).await,
+    }
+}
+
+fn new(out: Option<&Path>) -> Result<String> {
+    let line = Keys::new_line()? + "\n";
+    let Some(path) = out else { return Ok(line) };
+    let name = printable(&path.display().to_string());
+    match private_file::create(path, &line) {
+        Ok(()) => Ok(format!("the key is in {name}\n")),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            let advice = "to add a key, leave out --out, and append the line";
+            Err(format!("'{name}' exists, and its keys may be in use; {advice}").into())
+        }
+        Err(error) => Err(format!("cannot write '{name}': {error}").into()),
     }
 }
 
@@ -186,13 +207,14 @@ impl Erase {
         let listed = self.list.as_deref().map(read_list).transpose()?.unwrap_or_default();
         let subjects: BTreeSet<_> = self.subjects.into_iter().chain(listed).collect();
         let mut unknown = Vec::new();
-        let mut erased = 0;
+        let mut unerased = Vec::new();
         for subject in &subjects {
             match store.state(subject).await? {
+                KeyState::Erased(_) | KeyState::Marked(_) => continue,
                 KeyState::Unknown => unknown.push(subject),
-                KeyState::Erased(_) | KeyState::Marked(_) => erased += 1,
                 _ => {}
             }
+            unerased.push(subject);
         }
         // A mistyped ID or a wrong store would otherwise look like an erasure, and the mark would bar a later subject.
         if !unknown.is_empty() && !self.unknown_too {
@@ -205,14 +227,12 @@ impl Erase {
             )
             .into());
         }
-        let new = subjects.len() - erased;
-        if new > 0 {
-            confirm(
-                self.yes,
-                &format!("erase: {new} selected. Their sealed values can never be read again"),
-            )?;
-        }
-        store.erase(&Vec::from_iter(&subjects)).await?;
+        let (new, erased) = (unerased.len(), subjects.len() - unerased.len());
+        // The question names no subject, because a refusal is recorded.
+        let question =
+            format!("erase: {new} selected. Their sealed values can never be read again");
+        let proposal = Proposal::listing(unerased).of(Vec::from_iter(&subjects));
+        store.erase(&self.consent.confirm(&question, proposal)?).await?;
         Ok(format!(
             "{} erased, {} marked without a key, {erased} erased before. Running instances forget a key within a minute\n",
             new - unknown.len(),

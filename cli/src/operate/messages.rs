@@ -6,6 +6,7 @@ use postrider::{
     codec::ReadableBody,
     core::Envelope,
     dead_letters::DeadMessage,
+    operations::Proposal,
     outbox::{OutboxStatus, UnpublishedMessage},
     store::OutboxMessage,
 };
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     connection::StoreOption,
+    consent::{Consent, counted},
     output::{self, short, table},
 };
 use crate::Result;
@@ -51,7 +53,12 @@ enum Command {
     /// Return messages to the outbox, so that a running service publishes them
     Publish(Selection),
     /// Delete messages
-    Discard(Selection),
+    Discard {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Args)]
@@ -82,8 +89,11 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
             let ids = selection.ids(&*store).await?;
             (UnpublishedMessage::publish_all(&*store, &ids).await, "returned to the outbox")
         }
-        Command::Discard(selection) => {
+        Command::Discard { selection, consent } => {
             let ids = selection.ids(&*store).await?;
+            let proposal = Proposal::listing(&ids).of(ids);
+            let question = format!("{}. They are never published", counted("discard", &proposal));
+            let ids = consent.confirm(&question, proposal)?;
             (UnpublishedMessage::discard_all(&*store, &ids).await, "discarded")
         }
     };

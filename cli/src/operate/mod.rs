@@ -9,6 +9,7 @@ mod call;
 mod changes;
 mod completions;
 mod connection;
+mod consent;
 mod console;
 mod dead_letters;
 mod entities;
@@ -23,6 +24,7 @@ mod migrate;
 mod output;
 mod parked;
 mod pause;
+mod private_file;
 mod projections;
 mod publish;
 mod purge;
@@ -50,18 +52,19 @@ use postrider::operations::{ChangeRecord, ChangedSubjects};
 pub(crate) use self::{
     connection::UsageError,
     recording::{run_recorded, with_recording},
+    status::FoundProblems,
 };
 use crate::Result;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Show problems, services, instances and queues
+    /// Show problems, services, instances and queues. Exits with 3 if it finds a problem
     Status(status::Arguments),
     /// List the messages that handlers have now, the oldest first
     Running(running::Arguments),
     /// Count the waiting, running and parked work of queues, or serve the counts to an autoscaler
     Backlog(backlog::Arguments),
-    /// Stop a part of a service from taking messages, on all instances
+    /// Stop a part of a service from taking messages, or a scheduler from ticking, on all instances
     Pause(pause::Arguments),
     /// Let a paused part take messages again
     Resume(pause::Arguments),

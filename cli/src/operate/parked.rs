@@ -1,6 +1,6 @@
 use clap::{Args, Subcommand};
 use postrider::{
-    operations::shell_word,
+    operations::{Proposal, shell_word},
     store::{Backlog, Lane},
     work_queue::{ParkedTask, ParkedTasks},
 };
@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::{
     connection::StoreOption,
+    consent::{Consent, counted},
     output::{self, printable, short, table},
     tenants::TenantOption,
 };
@@ -49,6 +50,8 @@ enum Command {
         /// All parked tasks of the queue
         #[arg(long)]
         all: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -68,21 +71,23 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
                 page.next.map(|next| format!("For more, add: --after {}\n", shell_word(&next)));
             Ok(text + &more.unwrap_or_default())
         }
-        Command::Drop { queue, mut ids, all } => {
+        Command::Drop { queue, mut ids, all, consent } => {
             let lane = find(&queues, &queue)?;
             ids.sort();
             ids.dedup();
-            let dropped = if all {
-                parked.remove_all(lane).await?
-            } else {
-                parked.remove(lane, &ids).await?
-            };
+            let proposal = Proposal::parked(&parked, lane, (!all).then_some(&ids[..])).await?;
+            let question = format!(
+                "{}. They are deleted for good, and stored ones end as cancelled",
+                counted(&format!("drop from '{queue}'"), &proposal)
+            );
+            let dropped = consent.confirm(&question, proposal)?.remove().await?;
             if dropped < ids.len() as u64 {
                 let others = "the others have run meanwhile, or their IDs are wrong";
                 return Err(format!("{dropped} of {} tasks dropped; {others}", ids.len()).into());
             }
             if all && let Some(left) = parked.queues().await?.iter().find(|it| it.lane == *lane) {
-                let advice = "stop the workers of the queue, and repeat this";
+                let advice =
+                    "they stay. To drop them too, stop the workers of the queue, and repeat this";
                 let left = left.count;
                 return Err(
                     format!("{dropped} dropped, but {left} were parked since; {advice}").into()

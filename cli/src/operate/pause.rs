@@ -40,6 +40,9 @@ pub(crate) async fn run(arguments: Arguments, is_paused: bool) -> Result<String>
     if confirmed < instances || instances == 0 {
         text += "Other instances follow when they start or reach the broker again.\n";
     }
+    if is_paused && report.part == "scheduler" {
+        text += "Ticks do not wait. After the pause, each schedule treats them as missed in a downtime.\n";
+    }
     if is_paused && report.unsettled > 0 {
         text += &format!("Messages that are still being handled: {}\n", report.unsettled);
     }

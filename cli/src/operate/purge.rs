@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use postrider::Transport;
+use postrider::{Transport, operations::Proposal};
 
-use super::{bulk::confirm, connection::BrokerOption};
+use super::{connection::BrokerOption, consent::Consent};
 use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,26 +16,29 @@ pub(crate) struct Arguments {
     broker: BrokerOption,
     /// Name of the queue, as `postrider status` shows it
     queue: String,
-    /// Do not ask after counting the messages
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
-pub(crate) async fn run(Arguments { broker, queue, yes }: Arguments) -> Result<String> {
+pub(crate) async fn run(Arguments { broker, queue, consent }: Arguments) -> Result<String> {
     let transport = broker.connect().await?;
-    let purged = purge(&*transport, &queue, yes).await;
+    let purged = purge(&*transport, &queue, consent).await;
     let _late = transport.close(CLOSE_TIMEOUT).await;
     purged
 }
 
-async fn purge(transport: &dyn Transport, queue: &str, is_confirmed: bool) -> Result<String> {
+async fn purge(transport: &dyn Transport, queue: &str, consent: Consent) -> Result<String> {
     let missing = || format!("there is no queue '{queue}'; see `postrider status`");
-    let waiting = transport.queue_info(queue).await?.ok_or_else(missing)?.ready;
+    let count = async || Result::Ok(transport.queue_info(queue).await?.ok_or_else(missing)?.ready);
+    count().await?;
     // No broker deletes only some of the messages.
-    let question = format!(
-        "purge: {waiting} messages wait in '{queue}'. They are deleted for good, with any that arrive first"
-    );
-    confirm(is_confirmed, &question)?;
+    let propose = async || {
+        let waiting = count().await?;
+        let question =
+            format!("purge: {waiting} messages wait in '{queue}'. They are deleted for good");
+        Ok((question, Proposal::listing([queue]).of(waiting)))
+    };
+    consent.confirm_unchanged(propose).await?;
     let deleted = transport.purge(queue).await?;
     let info = transport.queue_info(queue).await.ok().flatten();
     let delayed = info.and_then(|it| it.delayed).map_or("Any".to_owned(), |it| it.to_string());

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use postrider::core::{Queue, QueueInfo, Topology, Transport};
+use postrider::{
+    core::{Queue, QueueInfo, Topology, Transport},
+    operations::Proposal,
+};
 
-use super::{connection::BrokerOption, output::printable};
+use super::{connection::BrokerOption, consent::Consent, output::printable};
 use crate::Result;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,20 +22,43 @@ pub(crate) struct Arguments {
     /// Also remove a queue that has or may have messages, and drop them
     #[arg(long)]
     discard: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
-pub(crate) async fn run(Arguments { broker, queue, discard }: Arguments) -> Result<String> {
+pub(crate) async fn run(
+    Arguments { broker, queue, discard, consent }: Arguments,
+) -> Result<String> {
     let transport = broker.connect().await?;
-    let removed = remove(&*transport, queue, discard).await;
+    let removed = remove(&*transport, queue, discard, consent).await;
     let _late = transport.close(TIMEOUT).await;
     removed
 }
 
-async fn remove(transport: &dyn Transport, queue: String, discard: bool) -> Result<String> {
-    let (info, name) = (transport.queue_info(&queue).await?, printable(&queue));
-    if let Some(why) = objection(info.as_ref(), discard) {
-        return Err(format!("the queue '{name}' {why}").into());
-    }
+async fn remove(
+    transport: &dyn Transport,
+    queue: String,
+    discard: bool,
+    consent: Consent,
+) -> Result<String> {
+    let name = printable(&queue);
+    let inspect = async || {
+        let info = transport.queue_info(&queue).await?;
+        match objection(info.as_ref(), discard) {
+            Some(why) => Result::Err(format!("the queue '{name}' {why}").into()),
+            None => Ok(info),
+        }
+    };
+    let propose = async || {
+        let (waiting, delayed) = inspect().await?.map_or((0, None), |it| (it.ready, it.delayed));
+        let question = format!(
+            "remove: the queue '{name}' is deleted with its bindings, {waiting} waiting messages and {} delayed ones",
+            delayed.map_or("any".to_owned(), |it| it.to_string())
+        );
+        Ok((question, Proposal::listing([&queue]).of((waiting, delayed))))
+    };
+    consent.confirm_unchanged(propose).await?;
+    let info = inspect().await?;
     transport.remove(&Topology::new().queue(Queue::durable(queue))).await?;
     Ok(match info {
         Some(info) => format!("{name} removed; waiting messages dropped: {}\n", info.ready),

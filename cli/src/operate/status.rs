@@ -1,6 +1,6 @@
 //! The command `status`.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use clap::Args;
 use postrider::{
@@ -61,11 +61,26 @@ pub(crate) async fn run(Arguments { service, json, fleet, store }: Arguments) ->
     if let Some(service) = &service {
         overview = overview.only(service)?;
     }
-    if json {
-        return output::json(&overview);
+    let text =
+        if json { output::json(&overview)? } else { text(&overview, service.is_some(), &given) };
+    if overview.problems.is_empty() {
+        return Ok(text);
     }
-    Ok(text(&overview, service.is_some(), &given))
+    crate::print(&text)?;
+    Err(FoundProblems.into())
 }
+
+/// The command has succeeded, and has printed problems.
+#[derive(Debug)]
+pub(crate) struct FoundProblems;
+
+impl fmt::Display for FoundProblems {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("there are problems")
+    }
+}
+
+impl std::error::Error for FoundProblems {}
 
 /// Repeats a survey that has found neither services nor the reason for that.
 async fn survey(fleet: Fleet) -> core::Result<Overview> {

@@ -35,15 +35,15 @@ pub(crate) struct Arguments {
 pub(super) struct TaskArguments {
     /// Queue of the task, without the prefix
     pub(super) queue: String,
-    /// The parameters: JSON, @FILE, or - for the standard input
-    #[arg(value_name = "JSON", default_value = "null", allow_negative_numbers = true)]
-    pub(super) json_params: String,
+    /// The parameters: JSON, @FILE, or - for the standard input. Default for a new task: null
+    #[arg(value_name = "JSON", allow_negative_numbers = true)]
+    pub(super) json_params: Option<String>,
     /// Type of the task, if it is not the name of its queue
     #[arg(long = "type", value_name = "TYPE")]
-    task_type: Option<String>,
+    pub(super) task_type: Option<String>,
     /// Keep its status and result in the store, for `postrider tasks`
     #[arg(long)]
-    stored: bool,
+    pub(super) stored: bool,
 }
 
 impl TaskArguments {
@@ -86,7 +86,7 @@ impl TaskArguments {
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let Arguments { services, task, unique_until_started, debounce, quiet, max_wait, store } =
         arguments;
-    let params = json_input::read(&task.json_params)?;
+    let params = json_input::read(task.json_params.as_deref().unwrap_or("null"))?;
     let mut options =
         unique_until_started.into_iter().fold(task.options(), SubmitOptions::unique_until_started);
     if let Some(key) = debounce {

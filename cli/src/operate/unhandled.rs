@@ -1,10 +1,10 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use postrider::{Transport, consumer::Unhandled};
+use postrider::{Transport, consumer::Unhandled, operations::Proposal};
 use serde_json::json;
 
-use super::{connection::BrokerOption, output};
+use super::{connection::BrokerOption, consent::Consent, output};
 use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,9 +34,11 @@ enum Command {
     Drop {
         /// Name of the queue in the broker
         queue: String,
-        /// Confirm that all of them are meant
+        /// All of them. No others can be selected
         #[arg(long, required = true)]
         all: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Move them back to their queue
     Requeue {
@@ -59,7 +61,16 @@ pub(crate) async fn run(Arguments { broker, json, command }: Arguments) -> Resul
     let unhandled = Unhandled::of(&transport, queue);
     let (what, count, left) = match &command {
         Command::Count { .. } => ("waiting", unhandled.count().await?, None),
-        Command::Drop { .. } => {
+        Command::Drop { consent, .. } => {
+            let propose = async || {
+                let waiting = unhandled.count().await?;
+                let question = format!(
+                    "drop: {waiting} messages of '{queue}' wait for a handler. They are deleted for good, with the few that \
+                     are visiting an instance"
+                );
+                Ok((question, Proposal::listing([queue]).of(waiting)))
+            };
+            consent.confirm_unchanged(propose).await?;
             let (count, doubt) = unhandled.remove_all_or_explain().await?;
             let info = transport.queue_info(queue).await?;
             // An instance creates the room before it takes a message from there.

@@ -85,12 +85,15 @@ async fn finds_and_edits_a_dead_letter_behind_many_others() {
     let error = world.fail(&["discard", "poison", "old-"]);
     assert!(error.contains("'old-' is ambiguous") && error.contains("old-0-x"), "{error}");
     assert!(world.fail(&["redrive", "poi", "--body", "{cents: 5}"]).contains("not valid JSON"));
-    assert_eq!(world.run(&["redrive", "poison", "--body", r#"{"cents": 5}"#]), "1 redriven\n");
+    assert_eq!(
+        world.run(&["redrive", "poison", "--body", r#"{"cents": 5}"#, "--yes"]),
+        "1 redriven\n"
+    );
     let mut tasks =
         world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
     let task = tasks.recv().await.unwrap().unwrap();
     assert_eq!(task.message().body, letter("", &body.replace("-5", "5")).body);
-    assert_eq!(world.run(&["discard", "--all"]), "1100 discarded\n");
+    assert_eq!(world.run(&["discard", "--all", "--yes"]), "1100 discarded\n");
     world.remove().await;
 }
 
@@ -114,7 +117,7 @@ async fn selects_dead_letters_without_an_id() {
     for change in changes {
         assert!(world.fail(change).ends_with(&format!("Did you mean '{whole}'?\n")), "{change:?}");
     }
-    assert_eq!(world.run(&["discard", whole]), "1 discarded\n");
+    assert_eq!(world.run(&["discard", whole, "--yes"]), "1 discarded\n");
 
     let groups: Value = serde_json::from_str(&world.run(&["groups", "--json"])).unwrap();
     assert_eq!((&groups[0]["count"], &groups[1]["reason"]), (&json!(2), &json!("OLD")));
@@ -150,18 +153,18 @@ async fn an_edit_names_dropped_fields_and_keeps_the_original() {
         assert_eq!(task.message().body, letter("", body).body);
         task.ack();
     };
-    let edit = output(&world.arguments(&["redrive", "a", "--body", r#"{"cents": 5}"#]));
+    let edit = output(&world.arguments(&["redrive", "a", "--body", r#"{"cents": 5}"#, "--yes"]));
     assert!(edit.status.success() && edit.stdout == b"1 redriven\n", "{edit:?}");
     assert!(String::from_utf8_lossy(&edit.stderr).contains("drops params.to."), "{edit:?}");
     handle(r#"{"type":"invoice","params":{"cents":5}}"#).await;
 
     assert_eq!(world.run(&["redrive", "--all"]), "0 redriven\n");
     fail(2, &world.arguments(&["redrive", "--originals", "--all"]));
-    world.run(&["redrive", "--originals", "a", "--merge", r#"{"cents": 5}"#]);
+    world.run(&["redrive", "--originals", "a", "--merge", r#"{"cents": 5}"#, "--yes"]);
     handle(&INVOICE.replace("-5", "5")).await;
     world.run(&["redrive", "--originals", "a"]);
     handle(INVOICE).await;
-    assert_eq!(world.run(&["discard", "--originals", "a"]), "1 discarded\n");
+    assert_eq!(world.run(&["discard", "--originals", "a", "--yes"]), "1 discarded\n");
     world.remove().await;
 }
 
@@ -173,7 +176,7 @@ async fn saves_an_original_that_the_broker_cannot_keep() {
     world.broker += "topology=provisioned";
     let folder = tempfile::tempdir().unwrap();
     let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
-    tool.current_dir(&folder).args(world.arguments(&["redrive", "a", "--body", "5"]));
+    tool.current_dir(&folder).args(world.arguments(&["redrive", "a", "--body", "5", "--yes"]));
     let edit = tool.output().unwrap();
     assert!(edit.status.success() && edit.stdout == b"1 redriven\n", "{edit:?}");
     let file = fs::read_dir(&folder).unwrap().next().expect("a file").unwrap().path();
@@ -196,7 +199,7 @@ async fn requeues_and_drops_only_the_messages_without_a_handler() {
     let print = |arguments: &[&str]| String::from_utf8(command(arguments).stdout).unwrap();
     for (arguments, result) in [
         (&["requeue", &world.queue][..], "1 requeued\n"),
-        (&["drop", &world.queue, "--all"], "1 dropped\n"),
+        (&["drop", &world.queue, "--all", "--yes"], "1 dropped\n"),
     ] {
         let envelope = Envelope::new(Address::queue(name.clone()), Message::new("2"));
         publisher.publish(envelope).await.unwrap();
@@ -209,7 +212,7 @@ async fn requeues_and_drops_only_the_messages_without_a_handler() {
     }
     let instance =
         world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
-    let doubtful = command(&["drop", &world.queue, "--all"]);
+    let doubtful = command(&["drop", &world.queue, "--all", "--yes"]);
     assert_eq!((doubtful.status.code(), &*doubtful.stdout), (Some(1), &b"0 dropped\n"[..]));
     assert!(String::from_utf8(doubtful.stderr).unwrap().contains("stop the instances"));
     drop(instance);

@@ -139,12 +139,19 @@ async fn lists_the_rows_of_any_view_and_says_when_they_lag() {
     let list = tool("projections list");
     assert!(list.contains("1    50 %      was replaced by 'statements.v2'\n"), "{list}");
 
+    let error = fail(1, &with_store("projections rebuild statements.v1 --yes", &url));
+    assert!(error.contains("'statements.v2' has replaced this projection"), "{error}");
+    assert!(tool("projections rows statements.v1").contains("{\"cents\":5}"));
+
     let store = post.store().unwrap();
     let seat = View::new("seats", store).put("a", &json!({"row": 3})).unwrap();
     store.commit(Changes::new().item(seat)).await.unwrap();
     assert_eq!(tool("projections rows seats"), "KEY  ROW\na    {\"row\":3}\n");
     assert!(fail(1, &with_store("projections rows seat", &url)).contains("no view with this name"));
-    assert_eq!(parse(&tool("changes --json")), json!([]), "rows must not reach the log of changes");
+    assert!(
+        !tool("changes --json").contains("projections rows"),
+        "rows must not reach the log of changes"
+    );
     assert!(fail(1, &with_store("projections rebuild seats", &url)).contains("rebuild_views"));
 }
 
@@ -160,7 +167,7 @@ async fn repairs_of_rows_need_the_version() {
         let error = fail(1, &with_store(&format!("projections {repair} statements"), &url));
         assert!(error.contains("use statements.v1 or statements.v2"), "{error}");
     }
-    let rebuilt = tool("projections rebuild statements.v2");
+    let rebuilt = tool("projections rebuild statements.v2 --yes");
     assert!(rebuilt.starts_with("deleted 1 row") && !rebuilt.contains("own tables"), "{rebuilt}");
     assert!(rebuilt.ends_with("when its service starts\n"), "{rebuilt}");
     assert!(tool("projections remove statements.v1 --yes").contains("and 1 row"));
@@ -189,7 +196,9 @@ async fn a_rebuild_clears_tables_and_a_removal_leaves_them() {
         Projection::of_tables::<Account, _>("totals", None, post.store().unwrap(), handler);
     let running = totals.unwrap().start().await.unwrap();
     assert_eq!(timeout(TIMEOUT, cleared.recv()).await.unwrap(), Some(true));
-    assert!(tool("projections rebuild totals").starts_with("the projection clears its tables"));
+    assert!(
+        tool("projections rebuild totals --yes").starts_with("the projection clears its tables")
+    );
     assert_eq!(timeout(TIMEOUT, cleared.recv()).await.unwrap(), Some(true));
     assert!(fail(1, &with_store("projections rows totals", &url)).contains("read them with SQL"));
     running.stop(TIMEOUT).await;
@@ -221,7 +230,9 @@ async fn shows_an_incomplete_erasure() {
         let text = tool(command);
         assert!(text.contains("an entity whose erasure was incomplete"), "{text}");
     }
-    assert!(tool("projections skip statements.v1 --missed").starts_with("it keeps any rows"));
+    let refusal = fail(1, &with_store("projections skip statements.v1 --missed", &url));
+    assert!(refusal.contains("add --yes"), "{refusal}");
+    assert!(tool("projections skip statements.v1 --missed --yes").starts_with("it keeps any rows"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -79,12 +79,12 @@ async fn redrives_and_discards_dead_letters() {
 
     assert_eq!(world.run("redrive", &["2"]), "1 redriven\n");
     assert_eq!(world.transport.queue_info(&world.queue).await.unwrap().unwrap().ready, 1);
-    assert_eq!(world.run("discard", &["3"]), "1 discarded\n");
+    assert_eq!(world.run("discard", &["3", "--yes"]), "1 discarded\n");
     assert_eq!(world.ids(), ["1", "4"]);
-    let error = fail(1, &world.arguments("discard", &["3"]));
+    let error = fail(1, &world.arguments("discard", &["3", "--yes"]));
     assert!(error.starts_with("error: 0 discarded, 1 not found"), "{error}");
     assert_eq!(world.run("discard", &["--all", "--type", "order.paid"]), "0 discarded\n");
-    assert_eq!(world.run("discard", &["--all"]), "2 discarded\n");
+    assert_eq!(world.run("discard", &["--all", "--yes"]), "2 discarded\n");
     assert!(world.ids().is_empty());
     world.remove().await;
 }

@@ -4,6 +4,7 @@ mod asyncapi;
 mod backlog;
 mod console;
 mod dead_letters;
+mod destructive;
 mod drills;
 mod entities;
 mod guides;
@@ -28,7 +29,7 @@ mod tenants;
 mod topology;
 mod usage;
 
-use std::process::{Command, Output};
+use std::process::{Command, ExitStatus, Output};
 
 fn output(arguments: &[&str]) -> Output {
     let mut tool = Command::new(env!("CARGO_BIN_EXE_postrider"));
@@ -46,11 +47,16 @@ fn tool_without_settings() -> Command {
     tool
 }
 
+/// Whether a command has done its work. `status` has done so also if it has found problems.
+fn has_succeeded(status: ExitStatus) -> bool {
+    matches!(status.code(), Some(0 | 3))
+}
+
 /// Returns the output of a command that succeeds.
 #[track_caller]
 fn run(arguments: &[&str]) -> String {
     let output = output(arguments);
-    assert!(output.status.success(), "{output:?}");
+    assert!(has_succeeded(output.status), "{output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 

@@ -108,8 +108,8 @@ async fn returns_unpublished_messages_to_the_outbox_or_discards_them() {
     let outbox = outbox.iter().map(|message| (&*message.key, message.envelope().unwrap()));
     assert!(outbox.eq([("order 7", reminder("7")), ("order 8", reminder("8"))]));
 
-    assert_eq!(world.run(&["discard", "1"]), "1 discarded\n");
-    let error = world.fail(&["discard", "1"]);
+    assert_eq!(world.run(&["discard", "1", "--yes"]), "1 discarded\n");
+    let error = world.fail(&["discard", "1", "--yes"]);
     assert!(
         error.starts_with("error: 0 of 1 discarded; message 1: find: no unpublished"),
         "{error}"

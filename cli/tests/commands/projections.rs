@@ -70,7 +70,7 @@ async fn skips_the_failing_event_and_rebuilds_while_the_projection_runs() {
         "{list}"
     );
     assert!(list.contains("unlucky") && !list.contains('\x1b'), "{list}");
-    let skipped = tool(&["skip", "sales"]);
+    let skipped = tool(&["skip", "sales", "--yes"]);
     assert!(
         skipped.contains("position 2 (order/7") && skipped.contains("\"cents\": 13"),
         "{skipped}"
@@ -81,19 +81,20 @@ async fn skips_the_failing_event_and_rebuilds_while_the_projection_runs() {
     let error = fail(1, &["projections", "skip", "sales", "--store", &url]);
     assert!(error.contains("reports no failing event"), "{error}");
 
-    let error = fail(1, &["projections", "rebuild", "sales", "--view", "totls", "--store", &url]);
+    let error =
+        fail(1, &["projections", "rebuild", "sales", "--view", "totls", "--yes", "--store", &url]);
     assert!(
         error.starts_with("error: this view has no rows") && error.contains("totls"),
         "{error}"
     );
-    let rebuilt = tool(&["rebuild", "sales"]);
+    let rebuilt = tool(&["rebuild", "sales", "--yes"]);
     assert!(rebuilt.starts_with("deleted 1 row") && rebuilt.contains("own tables"), "{rebuilt}");
     timeout(minute, fails()).await.unwrap();
     assert_eq!(sales.get("total").await.unwrap(), Some(5));
 
     let error = fail(1, &["projections", "remove", "sales", "--yes", "--store", &url]);
     assert!(error.contains("a process runs this projection"), "{error}");
-    tool(&["skip", "sales"]);
+    tool(&["skip", "sales", "--yes"]);
     running.stop(minute).await;
     order.record(Paid { cents: 1 });
     Repository::new(&store).save(&mut order).await.unwrap();

@@ -83,7 +83,7 @@ async fn a_selection_is_counted_confirmed_and_recorded() {
     let refusal = fail(1, &world.words("tasks run-now --status queued --type double"));
     assert!(refusal.contains("2 selected (a, b). Nothing was changed; add --yes"), "{refusal}");
 
-    assert_eq!(world.run("tasks replace a --payload 217 +"), "changed\n");
+    assert_eq!(world.run("tasks replace a --payload 217 --yes +"), "changed\n");
     assert_eq!(
         world.run("tasks run-now --status queued --since 1h --first 1 --yes --reason late +"),
         "1 of 1 changed\n"
@@ -125,6 +125,47 @@ async fn a_retry_says_that_it_repeats_no_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_names_the_child_that_is_held() {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("basket", output = u32)]
+    struct Basket;
+
+    let world = World::new().await;
+    let _service = world.serve().await;
+    let basket = async |saga: Saga, _: Basket| saga.child(&Order(u32::MAX)).id("refund").await;
+    let _baskets = world.post.service("baskets").saga_fn(basket).start().await.unwrap();
+    world.post.saga("a").start(&Basket).await.unwrap();
+    eventually_async(async || world.run("sagas list --status held"), |it| it.contains("refund"))
+        .await;
+    let error = fail(1, &world.words("sagas retry a"));
+    assert!(error.contains("but its child 'refund' needs the repair: "), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_question_counts_only_the_sagas_that_would_change() {
+    let world = World::new().await;
+    let _service = world.serve().await;
+    for (id, number) in
+        [("order-1", u32::MAX), ("order-1/b", FAILS_AFTER_PIVOT), ("order-17", u32::MAX)]
+    {
+        world.post.saga(id).start(&Order(number)).await.unwrap();
+        world.reaches(id, SagaStatus::Stuck).await;
+    }
+    let refusal = fail(1, &world.words("sagas cancel --id order-1"));
+    assert!(
+        refusal.starts_with("warning: 1 left out, because the saga has succeeded or passed"),
+        "{refusal}"
+    );
+    assert!(refusal.contains("1 selected (order-1)"), "{refusal}");
+    assert!(fail(1, &world.words("sagas cancel order-1/b")).contains("passed its pivot"));
+
+    let cancelled = output(&world.words("sagas cancel --id order-1 --yes"));
+    assert!(cancelled.stderr.ends_with(b"1 of 2 changed, 1 skipped\n"), "{cancelled:?}");
+    world.reaches("order-1", SagaStatus::Compensated).await;
+    assert!(world.run("sagas list --status held").contains("order-17"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn held_sagas_are_paused_answered_restarted_and_deleted() {
     let world = World::new().await;
     let _service = world.serve().await;
@@ -142,7 +183,7 @@ async fn held_sagas_are_paused_answered_restarted_and_deleted() {
     world.reaches("a", SagaStatus::Completed).await;
     assert_eq!(world.run("sagas resume --all --yes"), "1 of 1 changed\n");
     world.run("sagas signal b approve");
-    world.run("sagas cancel b --reason hopeless");
+    world.run("sagas cancel b --reason hopeless --yes");
     world.reaches("b", SagaStatus::Compensated).await;
 
     assert_eq!(output(&world.words("sagas restart --all --yes")).status.code(), Some(1));
@@ -175,6 +216,10 @@ async fn a_pause_includes_the_children_and_counts_what_goes_on() {
     let shown: Value = serde_json::from_str(&world.run("sagas show a --json")).unwrap();
     assert_eq!(shown["troubled_children"][1]["id"], "a--");
     assert!(world.run("sagas show a").contains("CHILD"));
+    for line in ["sagas cancel a", "sagas cancel --id a --first 1"] {
+        let refusal = fail(1, &world.words(line));
+        assert!(refusal.starts_with("warning: paused children: 2."), "{refusal}");
+    }
 
     let _worker = world.serve().await;
     world.run("sagas resume a");

@@ -126,17 +126,19 @@ async fn an_operator_does_the_work_of_steps_by_hand() {
     let world = World::start().await;
     world.sagas.start_saga("take_order", "order-8", &8).await.unwrap();
     world.wait_for("order-8", SagaStatus::Stuck).await;
-    world.run(&["answer", "order-8", "1", "\"sent by hand\""]);
+    world.run(&["answer", "order-8", "1", "\"sent by hand\"", "--yes"]);
     let order = world.wait_for("order-8", SagaStatus::Completed).await;
     assert_eq!(order.result, Some(Ok("sent by hand".into())));
 
     world.sagas.start_saga("approve", "order-9", &9).await.unwrap();
-    world.run(&["cancel", "order-9", "--reason", "the shop is closed"]);
+    world.run(&["cancel", "order-9", "--reason", "the shop is closed", "--yes"]);
     world.wait_for("order-9", SagaStatus::Stuck).await;
-    world.run(&["skip", "order-9", "0"]);
+    world.run(&["skip", "order-9", "0", "--yes"]);
     world.wait_for("order-9", SagaStatus::Compensated).await;
     let list = world.run(&["list", "--status", "compensated"]);
     assert!(list.contains("CANCELLED: the shop is closed"), "{list}");
+    let shown = world.run(&["show", "order-9"]);
+    assert!(shown.contains("\n0     undo skipped  "), "{shown}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -65,12 +65,15 @@ async fn runs_pauses_and_removes_a_schedule() {
     assert_eq!(json(&["list", "--json"])[0]["last_run"]["id"], id);
     assert_eq!(json(&["resume", "leap", "--json"])["schedule"]["state"], "active");
     assert!(fail(1, &with(&["pause", "laep"])).starts_with("error: there is no schedule 'laep'"));
-    assert!(fail(1, &with(&["remove", "leap"])).starts_with("error: a running instance defines"));
+    assert!(
+        fail(1, &with(&["remove", "leap", "--yes"]))
+            .starts_with("error: a running instance defines")
+    );
 
     scheduler.stop(MINUTE).await;
     assert!(run(&with(&["list"])).contains("no running instance defines it"));
     assert!(fail(1, &with(&["run", "leap"])).starts_with("error: no running instance"));
-    assert_eq!(run(&with(&["remove", "leap"])), "leap removed\n");
+    assert_eq!(run(&with(&["remove", "leap", "--yes"])), "leap removed\n");
     assert_eq!(run(&with(&["list", "--json"])), "[]\n");
 }
 
@@ -110,6 +113,6 @@ async fn pages_and_removes_schedules_that_were_set_at_run_time() {
         (rest.as_array().unwrap().len(), &rest[0]["is_set_at_run_time"]),
         (1, &Value::Bool(true))
     );
-    assert_eq!(run(&with(&["remove", "b c"])), "b c removed\n");
+    assert_eq!(run(&with(&["remove", "b c", "--yes"])), "b c removed\n");
     assert!(!run(&with(&["list"])).contains("b c"));
 }

@@ -3,14 +3,15 @@
 use std::{env, time::Duration};
 
 use postrider::{
-    Defaults, HandlerError, Naming, Service, Task, WorkQueue, Worker,
+    Defaults, HandlerError, Naming, Postrider, Service, Task, WorkQueue, Worker,
     core::{Exchange, Queue, Topology},
 };
+use postrider_testkit::wait::eventually_async;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::{fail, run};
+use crate::{fail, output, run};
 
 #[derive(Serialize, Deserialize)]
 struct Job(u32);
@@ -23,10 +24,24 @@ impl Task for Job {
 fn explains_an_empty_broker_and_shows_a_store_that_cannot_be_opened() {
     let status = ["status", "--broker", "memory://", "--wait", "30000"];
     assert!(run(&status).starts_with("No service is known."));
-    let text = run(&[&status[..], &["--store", "sqlite:/no/such/folder/shop.db"]].concat());
+    let with_problem = [&status[..], &["--store", "sqlite:/no/such/folder/shop.db"]].concat();
+    let text = run(&with_problem);
     assert!(text.starts_with("DOWN      the store cannot be opened: "), "{text}");
+    let as_json = [&with_problem[..], &["--json"]].concat();
+    let codes = [&status[..], &with_problem, &as_json].map(|it| output(it).status.code());
+    assert_eq!(codes, [Some(0), Some(3), Some(3)]);
     let error = fail(1, &["pause", "mail", "job", "--broker", "memory://"]);
     assert!(error.contains("there is no service 'mail'"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_pause_of_a_scheduler_says_that_ticks_do_not_wait() {
+    let (_folder, url) = crate::backlog::file();
+    let post = Postrider::open(&url).await.unwrap();
+    let _running = post.service("shop").run_time_schedules().start().await.unwrap();
+    let pause = async || output(&["pause", "shop", "scheduler", "--broker", &url]);
+    let paused = eventually_async(pause, |it| it.status.success()).await;
+    assert!(String::from_utf8_lossy(&paused.stdout).contains("Ticks do not wait"), "{paused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +68,7 @@ async fn shows_pauses_and_forgets_a_service_of_the_other_protocol() {
         Worker::new("job").on(|_: Job, _| async { Err(HandlerError::invalid("no\x1b[2J way")) });
     let running = Service::new("mail", &transport).worker(worker).start().await.unwrap();
     WorkQueue::new(&transport).await.unwrap().submit(&Job(1)).await.unwrap();
-    let text = status_with("has 1 dead letter; the latest failed with ").await;
+    let text = status_with("has 1 dead letter; its last failure was ").await;
     assert!(text.contains(&format!("  postrider dead-letters list {prefix}job\n")), "{text}");
     status_with("  ready  ").await;
 

@@ -1,9 +1,10 @@
 //! What the commands that change tasks print and record, with one file as broker and store.
 
-use postrider::prelude::*;
+use postrider::{Schedule, prelude::*};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::sync::mpsc;
 
 use crate::{fail, output, run};
 
@@ -64,10 +65,15 @@ async fn a_replacement_prints_the_old_payload_and_records_none() {
     assert!(world.run("tasks status a").0.contains(old));
     assert_eq!(world.json("tasks status large")["payload_format"], Value::Null);
 
-    let (printed, notes) = world.run(r#"tasks replace a --payload {"text":"hi"}"#);
+    let (printed, notes) = world.run(r#"tasks replace a --yes --payload {"text":"hi"}"#);
     assert_eq!(printed, "changed\n");
-    assert_eq!(notes, format!("the old payload of a: {old}\nwarning: the new payload drops to\n"));
-    let replaced = world.json(r#"tasks replace b --payload {"text":"hi"}"#);
+    assert_eq!(
+        notes,
+        format!(
+            "the old payload of a: {old}\nwarning: the new payload drops to. To keep other fields, use --merge\n"
+        )
+    );
+    let replaced = world.json(r#"tasks replace b --yes --payload {"text":"hi"}"#);
     assert_eq!(replaced["old_payload"], old.parse::<Value>().unwrap());
     assert_eq!(replaced["payload"], json!({"text": "hi"}));
     assert_eq!(replaced["dropped_fields"], json!(["to"]));
@@ -79,9 +85,69 @@ async fn a_replacement_prints_the_old_payload_and_records_none() {
     let (printed, notes) = world.run(&format!("{all} --yes --first 3"));
     assert_eq!(printed, "3 of 3 changed\n");
     assert!(notes.contains(&format!("the old payload of c: {old}\n")), "{notes}");
-    let notes = world.run("tasks replace large --payload {}").1;
+    let notes = world.run("tasks replace large --payload {} --yes").1;
     assert!(notes.starts_with("warning: cannot compare"), "{notes}");
     assert!(!world.json("changes").to_string().contains("example.com"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_keeps_other_fields_and_all_digits() {
+    let world = World::new().await;
+    world.submit("a", "pay", HOUR).await;
+    let rounded = world.words(r#"tasks replace a --yes --merge {"cents":12345678901234567.89}"#);
+    assert!(fail(1, &rounded).contains("would be rounded"), "the task is in MessagePack");
+    world.run(r#"tasks replace a --yes --payload {"to":"ann@example.com","text":"pay","cents":12345678901234567.89}"#);
+    world.run(r#"tasks replace --all --yes --merge {"text":"hi"}"#);
+    let status = world.run("tasks status a").0;
+    let payload = r#"{"to":"ann@example.com","text":"hi","cents":12345678901234567.89}"#;
+    assert!(status.contains(payload), "{status}");
+
+    world.submit("large", &"x".repeat(2_000), Duration::ZERO).await;
+    let error = fail(1, &world.words(r#"tasks replace large --yes --merge {"text":"hi"}"#));
+    assert!(error.contains("a merge would lose fields"), "{error}");
+    for line in
+        ["sagas signal a paid 12345678901234567.89", "sagas answer a 0 [12345678901234567.89]"]
+    {
+        assert!(fail(2, &world.words(line)).contains("would be rounded"), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_time_in_the_past_is_refused() {
+    let world = World::new().await;
+    world.submit("a", "pay", HOUR).await;
+    let error = fail(2, &world.words("tasks reschedule a --at 2020-03-01T09:00:00Z"));
+    assert!(error.contains("2020-03-01 09:00:00 UTC is in the past"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_a_schedule_keeps_its_other_parts() {
+    let world = World::new().await;
+    world.submit("a", "pay", HOUR).await;
+    let leap = Schedule::cron("leap", "0 2 29 2 *").time_zone("Europe/Berlin");
+    let task = Remind { to: "ann@example.com".to_owned(), text: "pay".to_owned() };
+    let options = SubmitOptions::default().with_priority(9);
+    world.post.set_schedule_with(leap, &task, options).await.unwrap();
+    let set = |more: &[&'static str]| {
+        [&world.words("schedules set leap remind"), more, &["--broker", &world.url]].concat()
+    };
+
+    assert!(run(&set(&["--cron", "0 3 29 2 *"])).contains("0 3 29 2 * (Europe/Berlin)"));
+    assert!(fail(1, &set(&["--type", "other"])).contains("give its payload too"));
+    let refusal = fail(1, &set(&[r#"{"to":"bob","text":"hi","cc":1}"#]));
+    assert!(refusal.starts_with("error: set: the task") && refusal.contains("--yes"), "{refusal}");
+    let payload = r#"{"to":"bob@example.com","text":"pay"}"#;
+    assert!(run(&set(&[payload, "--yes"])).contains("0 3 29 2 * (Europe/Berlin)"));
+    assert!(run(&set(&[payload, "--every", "1"])).contains("every 1s  "));
+
+    let (sender, mut handled) = mpsc::unbounded_channel();
+    let remind = move |task: Remind, context: Context| {
+        let _ended = sender.send((task.to, context.message().priority));
+        async { Ok::<_, HandlerError>(()) }
+    };
+    let _service =
+        world.post.service("shop").task(remind).run_time_schedules().start().await.unwrap();
+    assert_eq!(handled.recv().await.unwrap(), ("bob@example.com".to_owned(), Some(9)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -104,11 +104,14 @@ async fn cancels_waiting_and_running_tasks() {
     let (waiting, running) = (world.submit("a").await, world.submit("hang").await);
     let error = fail(1, &world.with(&["cancel", &waiting[..waiting.len() - 1]]));
     assert!(error.contains(&format!("such as '{waiting}'")), "{error}");
-    assert_eq!(run(&world.with(&["cancel", &waiting])), "cancelled\n");
-    assert_eq!(world.json(&["cancel", &waiting])["status"], "cancelled");
+    assert_eq!(run(&world.with(&["cancel", &waiting, "--yes"])), "cancelled\n");
+    assert_eq!(world.json(&["cancel", &waiting, "--yes"])["status"], "cancelled");
     let _worker = world.work().await;
     timeout(Duration::from_secs(60), world.is_hanging.notified()).await.unwrap();
-    assert!(run(&world.with(&["cancel", &running])).starts_with("the handler is asked to stop"));
+    assert!(
+        run(&world.with(&["cancel", &running, "--yes"]))
+            .starts_with("the handler is asked to stop")
+    );
     for id in [waiting, running] {
         let error = fail(1, &world.with(&["result", &id, "--wait"]));
         assert_eq!(error, "error: the task was cancelled\n");
@@ -158,8 +161,8 @@ async fn lists_and_drops_parked_tasks() {
         fail(1, &["parked", "--store", &world.url, "drop", "echo", &id[..8]])
             .contains("0 of 1 tasks dropped")
     );
-    assert_eq!(parked(&["drop", "echo", id]), "1 dropped\n");
+    assert_eq!(parked(&["drop", "echo", id, "--yes"]), "1 dropped\n");
     assert!(run(&["tasks", "--store", &world.url, "status", id]).contains("cancelled"));
-    assert_eq!(parked(&["drop", "echo", "--all"]), "2 dropped\n");
+    assert_eq!(parked(&["drop", "echo", "--all", "--yes"]), "2 dropped\n");
     assert_eq!(parked(&["list", "--json"]), "[]\n");
 }

@@ -6,6 +6,7 @@ use postrider::{
     Context, DeadLetters, ErrorKind, Event, EventBus, HandlerError, OutboxRelay, RetryPolicy,
     RpcClient, RpcServer, Service, Store, SubmitOptions, Subscription, Task, Transport, WorkQueue,
     Worker,
+    consumer::Jitter,
     core::{Env, Exchange, Queue, Topology},
     routing::{Condition, Route, Router},
     store::InMemoryStore,
@@ -347,7 +348,7 @@ async fn a_service_runs_on_its_exported_streams_until_it_is_retired() {
     let status = async || String::from_utf8(output(&["status", "--broker", &url]).stdout).unwrap();
     until(status, |it| it.contains("shop.billing")).await;
 
-    let remove = ["topology", "remove", "shop.billing", "--broker", &url, "--discard"];
+    let remove = ["topology", "remove", "shop.billing", "--broker", &url, "--discard", "--yes"];
     assert!(fail(1, &remove).contains("is in use"));
     service.stop().await;
     assert!(fail(1, &remove[..5]).contains("--discard"));
@@ -363,4 +364,58 @@ async fn a_service_runs_on_its_exported_streams_until_it_is_retired() {
 fn refuses_a_delay_without_a_queue() {
     let error = fail(2, &["topology", "export", "127.0.0.1:1", "--delay", "60"]);
     assert!(error.contains("QUEUE=SECONDS"), "{error}");
+}
+
+/// Migrates a subscription whose only event waits for its retry.
+async fn migrate_with_a_retry(url: &str, refusal: &str) {
+    let transport = postrider::connect(url).await.unwrap();
+    let bus = EventBus::new(&transport).await.unwrap();
+    let (sender, mut attempts) = mpsc::unbounded_channel();
+    let ledger = || {
+        let sender = sender.clone();
+        let retry = RetryPolicy::default()
+            .with_immediate(0)
+            .with_delayed(9)
+            .with_delay(4 * SECOND, 1.0, 4 * SECOND)
+            .with_jitter(Jitter::None);
+        Subscription::durable("shop", "books").retry(retry).on(move |_: Paid, _| {
+            let _ended = sender.send(());
+            async { Err(HandlerError::transient("later")) }
+        })
+    };
+    let running = bus.subscribe(ledger().unordered()).await.unwrap();
+    bus.publish(&Paid).await.unwrap();
+    attempts.recv().await.unwrap();
+    running.stop(60 * SECOND).await;
+
+    let migrate = [
+        "topology",
+        "migrate",
+        "shop.books",
+        "--partitions",
+        "1",
+        "--key",
+        Paid::TYPE,
+        "--broker",
+        url,
+    ];
+    let error = until(async || fail(1, &migrate), |it| !it.contains("has a consumer")).await;
+    assert!(error.contains(refusal) && error.contains("--wait"), "{error}");
+    assert_eq!(run(&[&migrate[..], &["--wait", "5"]].concat()), "migrated; moves of events: 1\n");
+    let _running = bus.subscribe(ledger().ordered_by_key(1)).await.unwrap();
+    attempts.recv().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_counts_the_retries_in_a_file() {
+    let (_folder, url) = crate::backlog::file();
+    migrate_with_a_retry(&url, "would be lost with the old queue: 1;").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn a_migration_needs_a_wait_where_retries_are_hidden() {
+    let host = Host::new("amqp");
+    host.provision(|_| {}).await;
+    migrate_with_a_retry(&host.url("guest"), "which this broker does not show").await;
 }

@@ -71,6 +71,7 @@ mod snapshots;
 mod stream_lock;
 mod view;
 
+pub(crate) use self::projection::Definition;
 pub use self::{
     aggregate::Aggregate,
     concurrency_error::ConcurrencyError,

@@ -1,4 +1,4 @@
-//! The messages in a store, as they will reach another broker. For `postrider move`; it is not a stable API.
+//! The projections in a store, and its messages as they will reach another broker. For `postrider move`; it is not a stable API.
 //!
 //! A message that cannot be decoded is left out, because no broker would receive it.
 
@@ -6,12 +6,14 @@ use postrider_core::{Capabilities, Envelope, Transport};
 
 pub use crate::io::protect_delay;
 use crate::{
+    event_sourcing::Definition,
     io::to_broker,
     schedule::scheduled_envelope,
     store::{
-        Item, decode_envelope,
+        Item, decode, decode_envelope,
         kinds::{
-            LINED_COMMAND, PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_MERGE,
+            LINED_COMMAND, PARKED_TASK, PROJECTION, PROJECTION_DEFINITION, RESUMED_TASK,
+            RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_MERGE,
         },
     },
     work_queue::{dispatched_envelopes, lined_envelope, parked_envelope, unmerged_envelope},
@@ -44,4 +46,16 @@ pub fn messages_of_item(kind: &str, item: &Item, broker: &Capabilities) -> Vec<E
 #[must_use]
 pub fn message_of_outbox(data: &[u8], transport: &dyn Transport) -> Option<Envelope> {
     Some(to_broker(decode_envelope(data).ok()?, transport.env(), transport))
+}
+
+/// The kind of the item with the position of a projection, in decimal digits. Its key is the name of the projection.
+pub const CHECKPOINT: &str = PROJECTION;
+
+/// The kind of the item for [`has_tables`], with the same key.
+pub const DEFINITION_OF_PROJECTION: &str = PROJECTION_DEFINITION;
+
+/// Whether the data of a definition is that of a projection with SQL tables, which a move does not copy.
+#[must_use]
+pub fn has_tables(definition: &[u8]) -> bool {
+    decode::<Definition>(definition).is_ok_and(|it| it.version_of_rows().is_none())
 }

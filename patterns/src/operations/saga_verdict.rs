@@ -6,8 +6,8 @@ use super::SagaRepair;
 use crate::{
     error::ErrorClass,
     saga::{
-        Command, Effect, Progress, Ruling, SagaClient, SagaInfo, SagaQuery, SagaStatus, StepId,
-        StepStatus, judge,
+        Command, Effect, Progress, Ruling, SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus,
+        StepId, StepStatus, judge,
     },
 };
 
@@ -19,6 +19,14 @@ pub(super) enum Verdict {
 }
 
 impl SagaClient {
+    /// Returns why a saga would refuse a repair, if that is known beforehand. For the tools.
+    #[doc(hidden)]
+    pub async fn refusal(&self, saga_id: &str, repair: &SagaRepair) -> Result<Option<String>> {
+        Ok(match self.verdict(&SagaQuery::new(SagaFilter::All, 1), saga_id, repair).await? {
+            Verdict::Refused(reason) => Some(reason),
+            Verdict::Applies | Verdict::Needless => None,
+        })
+    }
     /// What this cannot predict applies, and the repair then decides.
     pub(super) async fn verdict(
         &self,

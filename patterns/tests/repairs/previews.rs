@@ -3,7 +3,7 @@
 use postrider_patterns::{
     ChangeOutcome, Codec, StoredStatus,
     operations::{ChangeLog, ChangeRecord, ChangedSubjects, RepairOptions, TaskRepair},
-    work_queue::TaskQuery,
+    work_queue::{PayloadEdit, TaskQuery},
 };
 use uuid::Uuid;
 
@@ -71,6 +71,29 @@ async fn a_new_payload_is_compared_with_each_whole_one() {
     let report = all.repair(&TaskRepair::Replace(large), &RepairOptions::default()).await.unwrap();
     assert_eq!(report.done, 3);
     assert_eq!(all.preview(&TaskRepair::Replace(new)).await.unwrap().dropping, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_edit_needs_the_current_revision() {
+    let world = World::new();
+    let edit = |json| PayloadEdit::merge(json).unwrap();
+    // Only a delayed task has a copy, and gets a new message at once.
+    for delay in [Duration::ZERO, HOUR] {
+        let id = submit(&world, &json!({"a": 0, "b": 0}), delay).await;
+        let shown = world.task(&id).await.revision;
+        let first = world.tasks.edit(&id, shown, &edit(r#"{"a":1}"#)).await;
+        assert_eq!(first.unwrap(), ChangeOutcome::Changed);
+        let second = world.tasks.edit(&id, shown, &edit(r#"{"a":2}"#)).await;
+        assert_eq!(second.unwrap_err().kind(), postrider_core::ErrorKind::Mismatch);
+
+        // The task is in MessagePack.
+        let task = world.task(&id).await;
+        let rounded = edit(r#"{"b":12345678901234567.89}"#);
+        let error = world.tasks.edit(&id, task.revision, &rounded).await.unwrap_err();
+        assert!(error.message().contains("would be rounded"), "{error}");
+        let payload: Value = serde_json::from_str(task.payload().unwrap().as_str()).unwrap();
+        assert_eq!(payload, json!({"a": 1, "b": 0}));
+    }
 }
 
 #[tokio::test(start_paused = true)]

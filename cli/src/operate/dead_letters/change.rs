@@ -1,15 +1,22 @@
 //! The commands `redrive` and `discard`.
 
 use clap::Args;
+use indicatif::ProgressBar;
 use postrider::{
     DeadLetters,
-    dead_letters::{DeadLetterFilter, DeadLetterReport, DeadMessage, Found, RedriveOptions},
+    dead_letters::{
+        DeadLetterFilter, DeadLetterReport, DeadMessage, Fingerprint, Found, RedriveOptions,
+    },
+    operations::Proposal,
 };
 
 use super::{filter::Filter, inspect::find_one};
 use crate::{
     Result,
-    operate::abbreviations::{AbbreviationOption, suggest},
+    operate::{
+        abbreviations::{AbbreviationOption, suggest},
+        consent::{Consent, counted},
+    },
 };
 
 #[derive(Args)]
@@ -29,14 +36,19 @@ pub(super) struct Selection {
     filter: Filter,
     #[command(flatten)]
     abbreviations: AbbreviationOption,
+    #[command(flatten)]
+    pub(super) consent: Consent,
 }
 
-/// How many dead letters the IDs of a command stand for.
+/// How many dead letters a command has found beforehand, and how many of its IDs it has not.
 #[derive(Clone, Copy)]
 struct Expected {
     found: u64,
     missing: u64,
 }
+
+/// The IDs and fingerprints of dead letters.
+type Letters = Vec<(String, Fingerprint)>;
 
 impl Selection {
     pub(super) fn only_id(&self) -> Option<&str> {
@@ -51,12 +63,29 @@ impl Selection {
         others.map_or(Ok(dead), |others| Err(others.into()))
     }
 
-    /// Resolves all IDs before anything changes.
-    async fn resolve(self, letters: &DeadLetters) -> Result<(DeadLetterFilter, Option<Expected>)> {
-        let filter = self.filter.build();
-        if self.all || self.first.is_some() {
-            return Ok((self.first.into_iter().fold(filter, DeadLetterFilter::first), None));
+    const fn is_search(&self) -> bool {
+        self.all || self.first.is_some()
+    }
+
+    fn into_filter(self) -> DeadLetterFilter {
+        self.first.into_iter().fold(self.filter.build(), DeadLetterFilter::first)
+    }
+
+    /// Resolves all IDs before anything changes. Also returns how many are missing.
+    async fn resolve(self, letters: &DeadLetters) -> Result<(Letters, u64)> {
+        if self.is_search() {
+            let (filter, mut found) = (self.into_filter(), Vec::new());
+            let visit = |dead: &DeadMessage| {
+                found.extend(filter.matches(dead).then(|| (dead.id(), dead.fingerprint())));
+            };
+            let coverage = letters.search(visit).await?;
+            if !coverage.is_complete() {
+                let advice = "To change those that can be read without a count, add --yes";
+                return Err(format!("nothing was changed: {coverage}. {advice}").into());
+            }
+            return Ok((found, 0));
         }
+        let filter = self.filter.build();
         let ids: Vec<&str> = self.ids.iter().map(String::as_str).collect();
         let results = letters.find(&filter, &ids).await?;
         for (id, found) in ids.iter().zip(&results) {
@@ -65,15 +94,19 @@ impl Selection {
             }
         }
         let missing = results.iter().filter(|found| found.is_none()).count() as u64;
-        let mut fingerprints = Vec::new();
-        for Found { fingerprints: mut own, .. } in results.into_iter().flatten() {
+        let mut found = Letters::new();
+        for Found { first, mut fingerprints, .. } in results.into_iter().flatten() {
             // Two arguments can name the same dead letter.
-            own.retain(|fingerprint| !fingerprints.contains(fingerprint));
-            fingerprints.extend(own);
+            fingerprints.retain(|own| found.iter().all(|(_, other)| other != own));
+            found.extend(fingerprints.into_iter().map(|own| (first.id(), own)));
         }
-        let expected = Expected { found: fingerprints.len() as u64, missing };
-        Ok((DeadLetterFilter::all().once_each(fingerprints), Some(expected)))
+        Ok((found, missing))
     }
+}
+
+fn once_each((found, missing): &(Letters, u64)) -> (DeadLetterFilter, Option<Expected>) {
+    let expected = Expected { found: found.len() as u64, missing: *missing };
+    (DeadLetterFilter::all().once_each(found.iter().map(|(_, it)| *it)), Some(expected))
 }
 
 fn check_whole_id(option: AbbreviationOption, id: &str, found: &DeadMessage) -> Result<()> {
@@ -88,12 +121,28 @@ pub(super) async fn redrive(
     selection: Selection,
     options: RedriveOptions,
 ) -> Result<String> {
-    let (filter, expected) = selection.resolve(letters).await?;
+    let (filter, expected) = match selection.is_search() {
+        true => (selection.into_filter(), None),
+        false => once_each(&selection.resolve(letters).await?),
+    };
     describe(&letters.redrive(&filter, options).await?, "redriven", expected)
 }
 
-pub(super) async fn discard(letters: &DeadLetters, selection: Selection) -> Result<String> {
-    let (filter, expected) = selection.resolve(letters).await?;
+pub(super) async fn discard(
+    letters: &DeadLetters,
+    selection: Selection,
+    bar: &ProgressBar,
+) -> Result<String> {
+    let (verb, consent) = (format!("discard from '{}'", letters.queue()), selection.consent);
+    // Without a question, one pass is enough.
+    let (filter, expected) = if selection.is_search() && consent.is_given() {
+        (selection.into_filter(), None)
+    } else {
+        let found = selection.resolve(letters).await?;
+        let proposal = Proposal::listing(found.0.iter().map(|(id, _)| id)).of(once_each(&found));
+        let question = format!("{}. They are deleted for good", counted(&verb, &proposal));
+        bar.suspend(|| consent.confirm(&question, proposal))?
+    };
     describe(&letters.discard(&filter).await?, "discarded", expected)
 }
 

@@ -140,7 +140,7 @@ pub(crate) async fn run(
             .map(complete)
         }
         Command::Discard { selection } => {
-            change::discard(&of(&selection.queue), selection).await.map(complete)
+            change::discard(&of(&selection.queue), selection, &bar).await.map(complete)
         }
     };
     bar.finish_and_clear();

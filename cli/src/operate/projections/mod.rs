@@ -8,6 +8,7 @@ use postrider::{Projection, event_sourcing::ProjectionStatus};
 
 use super::{
     connection::StoreOption,
+    consent::Consent,
     output::{self, table},
 };
 use crate::Result;
@@ -39,6 +40,8 @@ enum Command {
         /// Instead, declare that it does not need the events that it has missed in a deploy
         #[arg(long, conflicts_with = "position")]
         missed: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Delete the rows of a projection's view, and handle all events again.
     ///
@@ -51,6 +54,8 @@ enum Command {
         /// Another view that the projection writes. Can be repeated
         #[arg(long = "view", value_name = "VIEW")]
         views: Vec<String>,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Delete a stopped projection, and the rows of its view. Your own tables remain
     Remove {
@@ -62,9 +67,8 @@ enum Command {
         /// Only take it off the list, because other code uses or writes its rows
         #[arg(long, conflicts_with = "views")]
         keep_rows: bool,
-        /// Do not ask before the rows are deleted
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -77,12 +81,18 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
             Ok(table(header, Projection::list(&store).await?.iter().map(row)))
         }
         Command::Rows(arguments) => rows::run(&store, arguments).await,
-        Command::Skip { name, missed: true, .. } => repairs::skip_missed(&store, &name).await,
-        Command::Skip { name, position, .. } => repairs::skip(&store, &name, position).await,
-        Command::Rebuild { name, views } => repairs::rebuild(&store, &name, &views).await,
+        Command::Skip { name, missed: true, consent, .. } => {
+            repairs::skip_missed(&store, &name, consent).await
+        }
+        Command::Skip { name, position, consent, .. } => {
+            repairs::skip(&store, &name, position, consent).await
+        }
+        Command::Rebuild { name, views, consent } => {
+            repairs::rebuild(&store, &name, &views, consent).await
+        }
         Command::Remove { name, keep_rows: true, .. } => repairs::retire(&store, &name).await,
-        Command::Remove { name, views, yes, .. } => {
-            repairs::remove(&store, &name, &views, yes).await
+        Command::Remove { name, views, consent, .. } => {
+            repairs::remove(&store, &name, &views, consent).await
         }
     }
 }

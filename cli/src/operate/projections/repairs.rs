@@ -1,18 +1,19 @@
 //! Skips, rebuilds and removals. Their effect on rows and tables depends on the kind of the projection.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use postrider::{
     Projection, Store,
     codec::ReadableBody,
     event_sourcing::ProjectionStatus,
-    operations::{ProjectionCatalog, ProjectionKind},
+    operations::{ProjectionCatalog, ProjectionKind, Proposal},
+    store::EventQuery,
 };
 
 use crate::{
     Result,
     operate::{
-        bulk::confirm,
+        consent::Consent,
         output::{self, printable},
     },
 };
@@ -29,7 +30,20 @@ async fn find(
     Ok((catalog.exactly(operation, name).await?, catalog.kind(name)))
 }
 
-pub(super) async fn skip_missed(store: &Arc<dyn Store>, name: &str) -> Result<String> {
+pub(super) async fn skip_missed(
+    store: &Arc<dyn Store>,
+    name: &str,
+    consent: Consent,
+) -> Result<String> {
+    let propose = async || {
+        let (ProjectionStatus { missed, .. }, _) = find(store, "skip", name).await?;
+        let question = format!(
+            "skip: '{name}' stays without the events that it has missed: {}",
+            missed.join(", ")
+        );
+        Ok((question, Proposal::listing(&missed).of(missed)))
+    };
+    consent.confirm_unchanged(propose).await?;
     let (status, _) = find(store, "skip", name).await?;
     Ok(match &Projection::skip_missed(store, name).await?[..] {
         [] => "the projection has missed no events\n".to_owned(),
@@ -47,12 +61,18 @@ pub(super) async fn skip(
     store: &Arc<dyn Store>,
     name: &str,
     position: Option<u64>,
+    consent: Consent,
 ) -> Result<String> {
-    let (_, kind) = find(store, "skip", name).await?;
-    let event = match position {
-        Some(position) => Projection::skip(store, name, position).await?,
-        None => Projection::skip_failing(store, name).await?,
-    };
+    let (status, kind) = find(store, "skip", name).await?;
+    let no_failure =
+        "the projection reports no failing event. To skip another event, pass its position";
+    let position = position.or(status.failure.map(|it| it.position)).ok_or(no_failure)?;
+    let query = EventQuery::all(1).with_after(position.saturating_sub(1));
+    let event = store.events(&query).await?.pop().filter(|it| it.position == position);
+    let event = event.map(|it| format!(" ({}, {})", it.stream, it.event_type)).unwrap_or_default();
+    let question = format!("skip: '{name}' stays without the event at position {position}{event}");
+    let position = consent.confirm(&question, Proposal::listing([position]).of(position))?;
+    let event = Projection::skip(store, name, position).await?;
     let mut skipped = format!(
         "skipped the event at position {} ({}, version {}, {})",
         event.position, event.stream, event.version, event.event_type
@@ -68,8 +88,23 @@ pub(super) async fn rebuild(
     store: &Arc<dyn Store>,
     name: &str,
     other_views: &[String],
+    consent: Consent,
 ) -> Result<String> {
     let (status, kind) = find(store, "rebuild", name).await?;
+    let views = count_rows(store, name, other_views).await?;
+    let question = match kind {
+        ProjectionKind::Rows(_) => {
+            format!("rebuild: it deletes {views}. Reads wait until it has caught up")
+        }
+        ProjectionKind::Tables if other_views.is_empty() => {
+            format!("rebuild: '{name}' clears its tables")
+        }
+        ProjectionKind::Tables => {
+            format!("rebuild: '{name}' clears its tables, and deletes {views}")
+        }
+        _ => format!("rebuild: it deletes {views}. All other effects of its handler happen again"),
+    };
+    let name = consent.confirm(&question, Proposal::listing([name]).of(name))?;
     let rows = Projection::rebuild(store, name, other_views).await?;
     let deleted = format!("deleted {}\n", rows_of(rows, name, other_views));
     let mut text = match kind {
@@ -101,17 +136,17 @@ pub(super) async fn remove(
     store: &Arc<dyn Store>,
     name: &str,
     other_views: &[String],
-    is_confirmed: bool,
+    consent: Consent,
 ) -> Result<String> {
     let (_, kind) = find(store, "remove", name).await?;
     let has_tables = kind == ProjectionKind::Tables;
     let question = if has_tables && other_views.is_empty() {
         "remove: its tables remain, and no longer follow events or erasures".to_owned()
     } else {
-        let views = names(name, other_views);
-        format!("remove: all rows of these views are deleted, whatever has written them: {views}")
+        let views = count_rows(store, name, other_views).await?;
+        format!("remove: it deletes {views}, whatever has written them")
     };
-    confirm(is_confirmed, &question)?;
+    let name = consent.confirm(&question, Proposal::listing([name]).of(name))?;
     let rows = Projection::remove(store, name, other_views).await?;
     let mut text = "removed the projection".to_owned();
     if !has_tables || rows > 0 {
@@ -123,11 +158,16 @@ pub(super) async fn remove(
     Ok(text + "\n")
 }
 
-fn names(name: &str, other_views: &[String]) -> String {
-    printable(&[&[name.to_owned()][..], other_views].concat().join(", "))
+async fn count_rows(store: &Arc<dyn Store>, name: &str, other_views: &[String]) -> Result<String> {
+    let (catalog, mut rows) = (ProjectionCatalog::read(store).await?, 0);
+    for view in other_views.iter().map(String::as_str).chain([name]).collect::<BTreeSet<_>>() {
+        rows += catalog.count_rows(view).await?;
+    }
+    Ok(rows_of(rows, name, other_views))
 }
 
 fn rows_of(rows: u64, name: &str, other_views: &[String]) -> String {
     let plural = if rows == 1 { "" } else { "s" };
-    format!("{rows} row{plural} of the views: {}", names(name, other_views))
+    let names = printable(&[&[name.to_owned()][..], other_views].concat().join(", "));
+    format!("{rows} row{plural} of the views: {names}")
 }

@@ -140,6 +140,12 @@ impl Review {
         self.0.get(queue).is_some_and(|it| it.is_purged)
     }
 
+    /// Returns the queues that will be purged, each with the number of its messages.
+    pub(super) fn purged(&self) -> impl Iterator<Item = (&str, u64)> {
+        let purged = self.0.iter().filter(|(_, it)| it.is_purged);
+        purged.filter_map(|(name, it)| Some((name.as_str(), it.info.as_ref()?.ready)))
+    }
+
     /// Purges queues, and stores the ledgers. Adds what the user must know to `output`.
     pub(super) async fn apply(
         self,

@@ -19,7 +19,11 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use postrider::{Store, Transport, operations::explain, transport_sqlite::snapshot::Snapshot};
+use postrider::{
+    Store, Transport,
+    operations::{Proposal, explain},
+    transport_sqlite::snapshot::Snapshot,
+};
 
 use self::{
     earlier::Review,
@@ -27,7 +31,11 @@ use self::{
     reader::Source,
     store::Target,
 };
-use super::connection::{BrokerOption, StoreOption, UsageError};
+use super::{
+    connection::{BrokerOption, StoreOption, UsageError},
+    consent::Consent,
+    output::printable,
+};
 use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,6 +54,8 @@ pub(crate) struct Arguments {
     /// Copy nothing again that an earlier attempt has copied, because your program has handled it on the servers
     #[arg(long, conflicts_with = "restart")]
     skip_copied: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 /// What to do if the copies of an earlier attempt differ from the file.
@@ -57,7 +67,7 @@ enum OnDifference {
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
-    let Arguments { file, store, broker, restart, skip_copied } = arguments;
+    let Arguments { file, store, broker, restart, skip_copied, consent } = arguments;
     let on_difference = match (restart, skip_copied) {
         (true, _) => OnDifference::Restart,
         (_, true) => OnDifference::Skip,
@@ -81,7 +91,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
         broker.clone().migrate().await?;
         Some(broker.connect().await?)
     };
-    let moved = relocate(source, &url, &*store, transport.as_deref(), on_difference).await;
+    let moved = relocate(source, &url, &*store, transport.as_deref(), on_difference, consent).await;
     if let Some(transport) = transport {
         // All that counts was confirmed before.
         let _late = transport.close(CLOSE_TIMEOUT).await;
@@ -95,9 +105,14 @@ async fn relocate(
     store: &dyn Store,
     transport: Option<&dyn Transport>,
     on_difference: OnDifference,
+    consent: Consent,
 ) -> Result<String> {
     let target = Target::new(store_url)?;
     let _turn = target.lock().await?;
+    if on_difference == OnDifference::Restart {
+        let propose = async || propose_restart(&source, &target, store, transport).await;
+        consent.confirm_unchanged(propose).await?;
+    }
     let earlier = Marker::read(store).await?;
     let found = target.contents().await?;
     let mut marker = Marker::of(&source.file)?;
@@ -117,6 +132,12 @@ async fn relocate(
         let bar = bar("copying the store")?;
         let rows = target.replace(&found, source.file.connection(), &marker, &bar).await?;
         output.insert_str(0, &format!("copied {rows} rows of the store\n"));
+        for name in rows::rebuilt_projections(source.file.connection())? {
+            output += &format!(
+                "the projection '{}' fills its tables again from the first event; create them before your program starts\n",
+                printable(&name)
+            );
+        }
     } else {
         marker.write(store).await?;
         output.insert_str(0, "the store was copied before\n");
@@ -139,6 +160,30 @@ async fn relocate(
     marker.is_finished = true;
     marker.write(store).await?;
     Ok(output + "the file is unchanged. Your own tables in it were not copied\n")
+}
+
+/// Lists the copies of earlier attempts that `--restart` deletes.
+async fn propose_restart(
+    source: &Source,
+    target: &Target,
+    store: &dyn Store,
+    transport: Option<&dyn Transport>,
+) -> Result<(String, Proposal<Vec<String>>)> {
+    let (earlier, found) = (Marker::read(store).await?, target.contents().await?);
+    let step = Marker::of(&source.file)?.follow(earlier.as_ref(), &found, OnDifference::Restart)?;
+    let mut copies = Vec::new();
+    if step == Step::Copy && !found.is_empty() {
+        copies.push(format!("{} rows of the store", found.count()));
+    }
+    if let Some(transport) = transport {
+        let review = Review::of(source, store, transport, OnDifference::Restart).await?;
+        let purged = review.purged().filter(|(_, count)| *count > 0);
+        copies.extend(
+            purged.map(|(queue, count)| format!("{} in '{queue}'", count_of_messages(count))),
+        );
+    }
+    let question = format!("restart: these earlier copies are deleted: {}", copies.join(", "));
+    Ok((question, Proposal::listing(&copies).of(copies)))
 }
 
 /// It is drawn only on a terminal.

@@ -5,6 +5,7 @@ use postrider::{
         chrono::{DateTime, Utc},
         uuid::Uuid,
     },
+    operations::relocation,
     sqlite::{
         MIGRATIONS,
         rusqlite::{Connection, Row},
@@ -91,11 +92,26 @@ impl Table {
         }
     }
 
-    pub(super) fn read_sqlite(&self, row: &Row<'_>) -> Result<Vec<Value>> {
+    /// Returns the row as it is copied. The projections that are `rebuilt` get the position before the first event.
+    pub(super) fn read_sqlite(&self, row: &Row<'_>, rebuilt: &[String]) -> Result<Vec<Value>> {
         let read = |(index, (column, kind)): (usize, &(&str, Type))| {
             Value::of_sqlite(row, index, column, kind).map_err(|error| self.refusal(row, &error))
         };
-        Ok(self.columns.iter().enumerate().map(read).collect::<std::result::Result<_, _>>()?)
+        let mut values = self
+            .columns
+            .iter()
+            .enumerate()
+            .map(read)
+            .collect::<std::result::Result<Vec<_>, _>>()?;
+        if let [Value::Text(kind), Value::Text(name), _, Value::Bytes(position), ..] =
+            &mut values[..]
+            && kind == relocation::CHECKPOINT
+            && position.iter().all(u8::is_ascii_digit)
+            && rebuilt.contains(name)
+        {
+            *position = b"0".to_vec();
+        }
+        Ok(values)
     }
 
     pub(super) fn read_postgres(&self, row: &tokio_postgres::Row) -> Result<Vec<Value>> {
@@ -216,13 +232,26 @@ pub(super) fn check_tables(file: &Connection) -> Result<()> {
     Ok(())
 }
 
+/// Returns the projections with SQL tables. Those are not copied, so each must fill its new ones from the first event.
+pub(super) fn rebuilt_projections(file: &Connection) -> Result<Vec<String>> {
+    let sql = "select key, data from postrider_store_items where kind = ?1 order by key";
+    let (mut select, mut names) = (file.prepare(sql)?, Vec::new());
+    let mut rows = select.query([relocation::DEFINITION_OF_PROJECTION])?;
+    while let Some(row) = rows.next()? {
+        if relocation::has_tables(&row.get::<_, Vec<u8>>(1)?) {
+            names.push(row.get(0)?);
+        }
+    }
+    Ok(names)
+}
+
 pub(super) fn digest_of_file(file: &Connection) -> Result<Digest> {
-    let mut digest = Digest::default();
+    let (mut digest, rebuilt) = (Digest::default(), rebuilt_projections(file)?);
     for table in &TABLES {
         let mut select = file.prepare(&table.select("postrider_store_"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            digest.add(&table.read_sqlite(row)?);
+            digest.add(&table.read_sqlite(row, &rebuilt)?);
         }
     }
     Ok(digest)

@@ -10,7 +10,7 @@ use tokio_postgres::{Transaction, binary_copy::BinaryCopyInWriter, types::Type};
 
 use super::{
     marker::{self, Marker},
-    rows::{Digest, NOT_OF_MOVE, TABLES, Table, Value},
+    rows::{Digest, NOT_OF_MOVE, TABLES, Table, Value, rebuilt_projections},
 };
 use crate::Result;
 
@@ -131,10 +131,11 @@ impl Target {
         let sink = transaction.copy_in(&self.in_schema(&sql)).await?;
         let types: Vec<_> = columns.iter().map(|(_, kind)| kind.clone()).collect();
         let mut writer = pin!(BinaryCopyInWriter::new(sink, &types));
+        let rebuilt = rebuilt_projections(file)?;
         let mut select = file.prepare(&table.select("postrider_store_"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            let values = table.read_sqlite(row)?;
+            let values = table.read_sqlite(row, &rebuilt)?;
             writer.as_mut().write_raw(values.iter().map(Value::as_sql)).await?;
             bar.inc(1);
         }

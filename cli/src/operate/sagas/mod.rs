@@ -1,4 +1,5 @@
 mod conditions;
+mod questions;
 mod repairs;
 
 use std::collections::BTreeMap;
@@ -161,6 +162,8 @@ fn show(
             _ => None,
         })
         .collect();
+    let is_skipped =
+        |id: StepId| journal.iter().any(|it| it.is_skipped_undo() && it.cause == Cause::Undone(id));
     let steps = journal.iter().collect::<Progress>().steps;
     let steps = steps.iter().enumerate().map(|(id, step)| (id, step, outcomes.get(&id).copied()));
     if json {
@@ -169,6 +172,7 @@ fn show(
             json!({
                 "step": id,
                 "status": step.status,
+                "is_undo_skipped": is_skipped(id),
                 "request": step.request,
                 "started_id": info.started_id(id, &step.request.action),
                 "result": result,
@@ -194,7 +198,11 @@ fn show(
         // The problem of a finished saga concerns no step.
         let is_failing = !info.status.is_final()
             && info.failing.as_ref().is_some_and(|failing| failing.step == id);
-        let status = if is_failing { "failing".to_owned() } else { name(step.status) };
+        let status = match step.status {
+            _ if is_failing => "failing".to_owned(),
+            _ if is_skipped(id) => "undo skipped".to_owned(),
+            status => name(status),
+        };
         [id.to_string(), status, action, short(&result)]
     });
     let steps = table(["STEP", "STATUS", "ACTION", "RESULT"], rows);

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use clap::{Args, Subcommand};
 use postrider::{
     ErrorKind,
-    operations::{Attached, ChangeRecord, SagaRepair, explain, shell_word},
+    operations::{
+        Attached, ChangeRecord, SagaRepair, SagaSelection, exact_json, explain, shell_word,
+    },
     saga::{Action, Cause, Progress, SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
 };
 use serde_json::Value;
 
-use super::{conditions::Conditions, resolve, unknown};
+use super::{conditions::Conditions, questions, resolve, unknown};
 use crate::{
     Result,
     operate::{
@@ -96,8 +98,7 @@ pub(super) struct Family {
 
 /// Otherwise, clap would accept any text as a JSON string.
 fn parse_json(text: &str) -> std::result::Result<Value, String> {
-    let advise = |error| format!("{error}. The result must be JSON, for example '\"DHL-77\"'");
-    serde_json::from_str(text).map_err(advise)
+    exact_json(text).map_err(|error| error.message().to_owned())
 }
 
 impl Repair {
@@ -135,8 +136,9 @@ impl Repair {
         let with_children = matches!(&self, Self::Cancel(it) if it.with_children);
         let (target, verb, usual, repair) = match self {
             Self::Signal { saga, name, value } => {
-                let signal = async |id: &str| sagas.signal(id, &name, &value).await.map(|()| None);
-                return change_one(sagas, &saga, ids, signal).await;
+                let id = whole_id(sagas, &saga, ids).await?;
+                let sent = sagas.signal(&id, &name, &value).await;
+                return describe_change(&saga, &id, sent.map(|()| None));
             }
             Self::Retry(target) => (target, "retry", stuck, SagaRepair::Retry),
             Self::Rerun(target) => (target, "rerun the failed tasks", stuck, SagaRepair::Rerun),
@@ -179,13 +181,10 @@ impl Repair {
         };
         let Target { saga, conditions, bulk } = target;
         if let Some(saga) = saga {
-            let mut more = String::new();
-            let change = async |id: &str| {
-                let text = apply(sagas, id, step, &repair).await?;
-                more = follow_up(sagas, id, &repair, with_children).await?;
-                Ok(text)
-            };
-            return Ok(change_one(sagas, &saga, ids, change).await? + &more);
+            let id = whole_id(sagas, &saga, ids).await?;
+            questions::confirm_one(sagas, &id, step, &repair, with_children, bulk.consent).await?;
+            let text = describe_change(&saga, &id, apply(sagas, &id, step, &repair).await)?;
+            return Ok(text + &follow_up(sagas, &id, &repair, with_children).await?);
         }
         let mut query = conditions.query(usual, 1);
         query.has_whole_words = true;
@@ -194,11 +193,14 @@ impl Repair {
             SagaRepair::Restart => all.without_children(),
             _ if with_children => all.with_children(),
             _ => all,
-        }
-        .first(bulk.max());
+        };
+        let selection = selection.changeable(&repair).await?.first(bulk.max());
         let verb = if with_children { &format!("{verb}, with their children") } else { verb };
-        let apply = async |options: &_| selection.repair(&repair, options).await;
-        let report = bulk.run(verb, selection.ids().collect(), record, apply).await;
+        let proposal = questions::propose(&selection, &repair, with_children, bulk.consent).await?;
+        let refusing = selection.refusing().len() as u64;
+        let apply =
+            async |selection: &SagaSelection, options: &_| selection.repair(&repair, options).await;
+        let report = bulk.run(verb, proposal, refusing, record, apply).await;
         // The counts also matter after a failure, because sagas often end during the command and are skipped.
         if leaves_children(&repair)
             && report.as_ref().err().is_none_or(|error| error.is::<Incomplete>())
@@ -307,26 +309,28 @@ async fn apply(
     Ok(None)
 }
 
-async fn change_one(
-    sagas: &SagaClient,
+async fn whole_id(sagas: &SagaClient, prefix: &str, ids: AbbreviationOption) -> Result<String> {
+    match ids.abbreviated {
+        true => resolve(sagas, prefix).await,
+        false => check_whole_id(sagas, prefix).await.map(|()| prefix.to_owned()),
+    }
+}
+
+fn describe_change(
     prefix: &str,
-    ids: AbbreviationOption,
-    change: impl AsyncFnOnce(&str) -> postrider::Result<Option<String>>,
+    saga: &str,
+    changed: postrider::Result<Option<String>>,
 ) -> Result<String> {
-    let saga = match ids.abbreviated {
-        true => resolve(sagas, prefix).await?,
-        false => check_whole_id(sagas, prefix).await.map(|()| prefix.to_owned())?,
-    };
-    match change(&saga).await {
+    match changed {
         Ok(Some(text)) => Ok(printable(&text) + "\n"),
         Ok(None) => {
             let resolved =
-                if saga == prefix { String::new() } else { format!(" {}", printable(&saga)) };
+                if saga == prefix { String::new() } else { format!(" {}", printable(saga)) };
             Ok(format!("stored; a running instance of the service continues the saga{resolved}\n"))
         }
         Err(error) if matches!(error.kind(), ErrorKind::Invalid | ErrorKind::NotFound) => {
             let end_of_options = if saga.starts_with('-') { "-- " } else { "" };
-            let show = format!("postrider sagas show {end_of_options}{}", shell_word(&saga));
+            let show = format!("postrider sagas show {end_of_options}{}", shell_word(saga));
             Err(format!("{}. See its steps with `{show}`", explain(&error)).into())
         }
         Err(error) => Err(error.into()),

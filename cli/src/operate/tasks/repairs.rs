@@ -1,12 +1,12 @@
 //! The commands that change one stored task, or a selection.
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use postrider::{
-    CancelOutcome, ChangeOutcome, Tasks,
-    operations::{ChangeRecord, TaskRepair},
+    CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, Tasks,
+    operations::{ChangeRecord, Proposal, TaskRepair},
     store::Tenant,
+    work_queue::PayloadEdit,
 };
-use serde_json::Value;
 
 use super::{
     Detailed,
@@ -17,8 +17,10 @@ use super::{
 use crate::{
     Result,
     operate::{
-        bulk::{Bulk, Time, parse_future},
-        output::{self, printable},
+        UsageError,
+        bulk::{Bulk, Time, parse_run_time},
+        consent::Consent,
+        output,
         services::Services,
     },
 };
@@ -31,17 +33,21 @@ pub(super) enum Repair {
     Reschedule {
         #[command(flatten)]
         target: Published,
-        /// A time, or a delay from now such as 90m
-        #[arg(long, value_name = "TIME", value_parser = parse_future)]
+        /// A time in the future, or a delay from now such as 90m
+        #[arg(long, value_name = "TIME", value_parser = parse_run_time)]
         at: Time,
     },
-    /// Replace the payload of waiting tasks. Prints the old one, and warns of dropped fields
+    /// Change fields in the payload of waiting tasks, or replace all of it. Prints the old one, and warns of dropped fields
+    #[command(group = ArgGroup::new("edit").required(true))]
     Replace {
         #[command(flatten)]
         target: Published,
+        /// The fields to change, as an object. The others stay, also nested ones
+        #[arg(long, value_name = "JSON", value_parser = parse_merge, group = "edit")]
+        merge: Option<PayloadEdit>,
         /// The whole new payload
-        #[arg(long, value_name = "JSON", value_parser = parse_json, allow_negative_numbers = true)]
-        payload: Value,
+        #[arg(long, value_name = "JSON", value_parser = parse_payload, allow_negative_numbers = true, group = "edit")]
+        payload: Option<PayloadEdit>,
     },
     /// Cancel tasks. Fails if one has ended otherwise
     Cancel(Target),
@@ -66,8 +72,12 @@ pub(super) struct Published {
     services: Services,
 }
 
-fn parse_json(text: &str) -> std::result::Result<Value, String> {
-    serde_json::from_str(text).map_err(|error| format!("{error}. The payload must be JSON"))
+fn parse_merge(text: &str) -> std::result::Result<PayloadEdit, String> {
+    PayloadEdit::merge(text).map_err(|error| error.message().to_owned())
+}
+
+fn parse_payload(text: &str) -> std::result::Result<PayloadEdit, String> {
+    PayloadEdit::replace(text).map_err(|error| error.message().to_owned())
 }
 
 impl Repair {
@@ -95,8 +105,9 @@ impl Repair {
             }
             Self::RunNow(target) => (target, "run now", TaskRepair::RunNow),
             Self::Reschedule { target, at } => (target, "reschedule", TaskRepair::Reschedule(at)),
-            Self::Replace { target, payload } => {
-                (target, "replace the payload", TaskRepair::Replace(payload))
+            Self::Replace { target, merge, payload } => {
+                let edit = merge.or(payload).ok_or(UsageError("give --merge or --payload"))?;
+                (target, "replace the payload", TaskRepair::Edit(edit))
             }
         };
         if !services.broker.is_set() {
@@ -124,12 +135,11 @@ impl Target {
         let Some(id) = id else {
             let selection =
                 tasks.select(&repair.narrow(conditions.query())).await?.first(bulk.max());
-            for warning in selection.preview(repair).await?.warnings() {
-                eprintln!("warning: {}", printable(&warning));
-            }
+            let warnings = selection.preview(repair).await?.warnings();
+            let proposal = Proposal::listing(selection.ids()).with_warnings(warnings).of(selection);
             return bulk
-                .run(verb, selection.ids().collect(), record, async |options| {
-                    if matches!(repair, TaskRepair::Replace(_)) {
+                .run(verb, proposal, 0, record, async |selection, options| {
+                    if matches!(repair, TaskRepair::Edit(_)) {
                         replacement::print_old_payloads(tasks, &selection, options).await?;
                     }
                     selection.repair(repair, options).await
@@ -139,17 +149,11 @@ impl Target {
         let old = find(tasks, id).await?;
         let id = old.id.clone();
         let text = match repair {
-            TaskRepair::Cancel => match tasks.cancel(&id).await? {
-                CancelOutcome::TooLate(status) => {
-                    return Err(format!("too late: the task has ended as {status}").into());
-                }
-                CancelOutcome::Requested => "the handler is asked to stop; it may still finish\n",
-                _ => "cancelled\n",
-            },
+            TaskRepair::Cancel => cancel(tasks, &old, bulk.consent).await?,
             TaskRepair::Reschedule(time) => describe(tasks.reschedule(&id, *time).await?)?,
-            TaskRepair::Replace(payload) => {
-                replacement::review(&old, payload, bulk.yes)?;
-                describe(tasks.replace_json(&id, payload).await?)?
+            TaskRepair::Edit(edit) => {
+                let revision = replacement::confirm(&old, edit, bulk.consent)?;
+                describe(tasks.edit(&id, revision, edit).await?)?
             }
             _ => describe(tasks.run_now(&id).await?)?,
         };
@@ -158,9 +162,31 @@ impl Target {
         }
         let new = find(tasks, id.to_string()).await?;
         match repair {
-            TaskRepair::Replace(payload) => output::json(&Replaced::new(&old, &new, payload)),
+            TaskRepair::Edit(edit) => output::json(&Replaced::new(&old, &new, edit)),
             _ => output::json(&Detailed::of(&new)),
         }
+    }
+}
+
+async fn cancel(tasks: &Tasks, task: &TaskInfo, consent: Consent) -> Result<&'static str> {
+    let propose = async || {
+        let task = find(tasks, task.id.to_string()).await?;
+        let TaskInfo { id, task_type, queue, status, .. } = &task;
+        if status.is_finished() && *status != StoredStatus::Failed {
+            return Err(format!("too late: the task has ended as {status}").into());
+        }
+        let question =
+            format!("cancel: the task '{id}' of the type '{task_type}' in '{queue}' is {status}");
+        // An ID can be used again.
+        Ok((question, Proposal::listing([id]).of(task.submitted_at)))
+    };
+    consent.confirm_unchanged(propose).await?;
+    match tasks.cancel(&task.id).await? {
+        CancelOutcome::TooLate(status) => {
+            Err(format!("too late: the task has ended as {status}").into())
+        }
+        CancelOutcome::Requested => Ok("the handler is asked to stop; it may still finish\n"),
+        _ => Ok("cancelled\n"),
     }
 }
 

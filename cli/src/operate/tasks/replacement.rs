@@ -2,24 +2,22 @@
 //!
 //! It goes to the standard error, because scripts read the output, and the record of the change must not quote a payload.
 
-use std::io::{self, IsTerminal};
-
 use postrider::{
     StoredStatus, TaskInfo, Tasks,
     codec::ReadableBody,
     error::codes,
     message::MessageId,
-    operations::{RepairOptions, TaskSelection},
+    operations::{Proposal, RepairOptions, TaskSelection},
     reexports::tokio_util::sync::CancellationToken,
+    work_queue::PayloadEdit,
 };
 use serde::Serialize;
-use serde_json::Value;
 
 use super::Detailed;
 use crate::{
     Result,
     operate::{
-        bulk::confirm,
+        consent::Consent,
         output::{self, printable},
     },
 };
@@ -36,36 +34,38 @@ pub(super) struct Replaced {
 }
 
 impl Replaced {
-    pub(super) fn new(old: &TaskInfo, new: &TaskInfo, payload: &Value) -> Self {
+    pub(super) fn new(old: &TaskInfo, new: &TaskInfo, edit: &PayloadEdit) -> Self {
         let old_payload = old.payload();
         Self {
             task: Detailed::of(new),
             old_payload_format: old_payload.as_ref().map(ReadableBody::format),
             old_payload,
-            dropped_fields: old.dropped_fields(payload),
+            dropped_fields: old.dropped_by(edit),
         }
     }
 }
 
-/// Prints the old payload of one task, and warns of dropped fields. Only a terminal is asked, as for a dead letter.
-pub(super) fn review(task: &TaskInfo, payload: &Value, is_confirmed: bool) -> Result<()> {
+/// Prints the old payload of one task, warns of dropped fields, and asks. Returns the revision that was shown.
+pub(super) fn confirm(task: &TaskInfo, edit: &PayloadEdit, consent: Consent) -> Result<u64> {
     if !may_change(task) {
-        return Ok(());
+        return Err(format!("too late: the task is {}", task.status).into());
     }
+    task.edited_payload(edit)?;
     print_old_payload(task);
-    let Some(dropped) = task.dropped_fields(payload) else {
-        eprintln!(
-            "warning: cannot compare with the old payload, because the store does not have all of it as JSON"
-        );
-        return Ok(());
+    let warning = match task.dropped_by(edit).as_deref() {
+        Some([]) => None,
+        Some(dropped) => Some(format!(
+            "the new payload drops {}. To keep other fields, use --merge",
+            dropped.join(", ")
+        )),
+        None => Some(
+            "cannot compare with the old payload, because the store does not have all of it as JSON".to_owned(),
+        ),
     };
-    if dropped.is_empty() {
-        return Ok(());
-    }
-    eprintln!("warning: the new payload drops {}", printable(&dropped.join(", ")));
-    let is_terminal =
-        io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
-    confirm(is_confirmed || !is_terminal, "the handler may fail without these fields")
+    let question =
+        format!("replace the payload of the task '{}'. No copy of the old one stays", task.id);
+    consent
+        .confirm(&question, Proposal::listing([&task.id]).with_warnings(warning).of(task.revision))
 }
 
 /// Prints the old payloads of a selection, until the operator interrupts it.

@@ -12,7 +12,7 @@ use crate::drills::{
 #[track_caller]
 fn output(mut command: Command) -> String {
     let output = block_in_place(|| command.output()).expect("the tool runs");
-    assert!(output.status.success(), "{command:?}: {output:?}");
+    assert!(crate::has_succeeded(output.status), "{command:?}: {output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
 
@@ -83,7 +83,10 @@ async fn poison_task(broker: Broker) {
     let id = row.split(' ').next().expect("an ID");
     let body = run(&billing, &["dead-letters", "show", "invoice", &id[..8], "--body"]);
     let body = with_all(body, &["\"cents\": -250"]).unwrap();
-    run(&billing, &["dead-letters", "redrive", "invoice", id, "--merge", r#"{"cents": 250}"#]);
+    run(
+        &billing,
+        &["dead-letters", "redrive", "invoice", id, "--yes", "--merge", r#"{"cents": 250}"#],
+    );
     billing.has_invoiced(250).await;
     shows_no_problem(&billing).await;
     let original = run(&billing, &["dead-letters", "show", "invoice", id, "--originals", "--body"]);
@@ -110,7 +113,11 @@ async fn failing_projection(broker: Broker) {
         shows_problem(&billing, "projection revenue", &["revenue", "account/bad", "below zero"])
             .await;
     billing.has_readiness(true).await;
-    paste(&billing, &status, "postrider projections skip");
+    paste(
+        &billing,
+        &status.replace("projections skip", "projections skip --yes"),
+        "postrider projections skip",
+    );
     billing.has_booked(12).await;
     shows_no_problem(&billing).await;
     billing.remove().await;

@@ -65,7 +65,12 @@ fn failure(system: &System, command: &str) -> Option<String> {
         output += &format!("\n{line}");
     }
     println!("{output}");
-    (!child.wait().unwrap().success() && !is_serving).then_some(output)
+    // An operator would answer the question.
+    if output.ends_with("add --yes to go ahead") && !command.contains("--yes") {
+        child.wait().unwrap();
+        return failure(system, &format!("{} --yes", command.split(" #").next().unwrap()));
+    }
+    (!crate::has_succeeded(child.wait().unwrap()) && !is_serving).then_some(output)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,11 +7,12 @@ mod repeats;
 use std::{env, fs, ops::Range, time::Duration};
 
 use postrider::{
-    Transport,
+    Projection, Transport,
     core::{
         Address, ConsumerOptions, DeadLetter, Env, Envelope, Message, Overflow, PublisherExt,
         PublisherOptions, Queue, Topology,
     },
+    event_sourcing::Inputs,
     prelude::*,
     store::{Backlog, ItemChange, LINED_COMMAND},
     transport_sqlite::snapshot::Snapshot,
@@ -22,10 +23,10 @@ use postrider_testkit::{
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
-use tokio::time::timeout;
+use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
-    entities::{Account, Book, Statement, book, project, record},
+    entities::{Account, Book, Booked, Statement, book, project, record},
     fail,
     postgres::in_new_database,
     run,
@@ -218,6 +219,45 @@ async fn copies_origins_rows_and_the_commands_in_a_line() {
         let history = post.entities::<Account>().unwrap().history("7", 0, 1).await.unwrap();
         assert_eq!(history[0].origin.as_ref().unwrap().metadata, "teller");
         bank.stop().await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn a_projection_fills_its_new_tables_from_the_first_event() {
+    /// Returns how many inputs its first call takes.
+    async fn first_inputs(post: &Postrider) -> usize {
+        let (store, (sender, mut calls)) =
+            (post.store().unwrap().clone(), mpsc::unbounded_channel());
+        let handler = move |mut inputs: Inputs<Booked>| {
+            let (store, sender) = (store.clone(), sender.clone());
+            async move {
+                let count = inputs.by_ref().count();
+                store.commit(inputs.into_changes()).await?;
+                sender.send(count).unwrap();
+                Ok(())
+            }
+        };
+        let totals =
+            Projection::of_tables::<Account, _>("totals", None, post.store().unwrap(), handler);
+        let running = totals.unwrap().start().await.unwrap();
+        let count = timeout(TIMEOUT, calls.recv()).await.unwrap().unwrap();
+        running.stop(TIMEOUT).await;
+        count
+    }
+
+    let (_folder, file) = file();
+    let before = on_file(&file, async |old| {
+        record(old, "7", 1).await;
+        first_inputs(old).await
+    })
+    .await;
+    in_new_database(async |url| {
+        let command = ["move", &file, "--store", url, "--broker", url];
+        assert!(run(&command).contains("the projection 'totals' fills its tables again"));
+        assert!(run(&command).starts_with("the store was copied before\n"));
+        assert_eq!(first_inputs(&Postrider::open(url).await.unwrap()).await, before);
     })
     .await;
 }

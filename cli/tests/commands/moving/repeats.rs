@@ -16,11 +16,12 @@ async fn succeeds_only_with_a_broker_that_has_all_messages() {
     .await;
     in_new_database(async |url| {
         let command = ["move", &file, "--store", url, "--broker", url];
-        let restart = with(&command, "--restart");
+        let restart = with(&with(&command, "--restart"), "--yes");
         run(&command);
         let new = postrider::connect(url).await.unwrap();
         take(&*new, "numbers", 2).await;
         assert_refused(&command, &["queue 'numbers' lacks 2", "--restart", "--skip-copied"]);
+        assert_refused(&with(&command, "--restart"), &["2 messages in 'numbers'", "add --yes"]);
         assert_eq!(counts(&*new, "numbers").await, (2, Some(1)));
         assert!(run(&restart).contains("deleted 2 messages from queue 'numbers'"));
         assert_eq!(take(&*new, "numbers", 4).await, ["0", "1", "2", "3"]);
@@ -83,7 +84,7 @@ async fn continues_after_a_limit_that_no_client_can_read() {
                 management.set_policy(host, "limit", policy).await.unwrap();
             };
             let command = ["move", &file, "--store", url, "--broker", broker];
-            let restart = with(&command, "--restart");
+            let restart = with(&with(&command, "--restart"), "--yes");
             limit(3, "drop-head").await;
             assert_refused(&command, &["lacks 5 messages that the broker has confirmed"]);
             let new = postrider::connect(broker).await.unwrap();

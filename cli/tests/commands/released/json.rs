@@ -103,9 +103,9 @@ async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
     }
     add("parked list print --json", &[]);
     add("tasks run-now --json", &[&tasks[3]]);
-    add("tasks replace --json", &[&tasks[3], "--payload", r#""other""#]);
+    add("tasks replace --json", &[&tasks[3], "--payload", r#""other""#, "--yes"]);
     add("tasks reschedule --json", &[&tasks[3], "--at", "2h"]);
-    add("tasks cancel --json", &[&tasks[3]]);
+    add("tasks cancel --json", &[&tasks[3], "--yes"]);
     add("tasks status --json", &[&tasks[3]]);
     for change in ["pause", "resume", "run"] {
         add(&format!("schedules {change} --json"), &["reports"]);
@@ -188,7 +188,7 @@ async fn commands_with_a_broker_print_every_released_key() {
         add("backlog --json --projection", &["sales", "print", "--store", &shop.store_url]);
         add("unhandled count --json", &["print"]);
         add("unhandled requeue --json", &["print"]);
-        add("unhandled drop --json", &["print", "--all"]);
+        add("unhandled drop --json", &["print", "--all", "--yes"]);
         add("running --json", &["--wait", "60000"]);
         add(
             "schedules set --json",
@@ -198,8 +198,8 @@ async fn commands_with_a_broker_print_every_released_key() {
             add(change, &["shop", "scheduler", "--wait", "60000"]);
         }
         for (command, arguments) in [
-            ("schedules remove --json", &["daily"][..]),
-            ("parked drop --json", &["print", "--all"]),
+            ("schedules remove --json", &["daily", "--yes"][..]),
+            ("parked drop --json", &["print", "--all", "--yes"]),
         ] {
             self::add(&mut keys, command, &[arguments, &["--store", &shop.store_url]].concat());
         }

@@ -158,3 +158,17 @@ async fn a_new_subject_within_a_transaction_says_to_join_it() {
     database.execute_batch("rollback").unwrap();
     post.subject(10).seal(&10).await.unwrap();
 }
+
+#[test]
+fn writes_a_new_key_to_a_private_file_and_overwrites_none() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("keys");
+    let new = ["keys", "new", "--out", path.to_str().unwrap()];
+    let printed = run(&new);
+    let line = fs::read_to_string(&path).unwrap();
+    assert!(Keys::from_text(&line).is_ok() && !printed.contains(line.trim()), "{printed}");
+    #[cfg(unix)]
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(&path).unwrap()) & 0o777, 0o600);
+    assert!(fail(1, &new).contains("exists"));
+    assert_eq!(fs::read_to_string(&path).unwrap(), line);
+}

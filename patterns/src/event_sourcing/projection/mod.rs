@@ -35,11 +35,8 @@ use crate::{
     version::Tolerance,
 };
 
-pub(super) use self::{
-    checkpoint::Checkpoint,
-    definition::{Definition, Output},
-    rebuild::mark_rebuild,
-};
+pub(crate) use self::definition::Definition;
+pub(super) use self::{checkpoint::Checkpoint, definition::Output, rebuild::mark_rebuild};
 pub use self::{
     entities::{Input, Inputs},
     failure::ProjectionFailure,

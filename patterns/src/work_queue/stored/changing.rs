@@ -82,7 +82,7 @@ impl Tasks {
             let why = "this broker cannot delay messages (capability `delayed_publish`)";
             return Err(Error::new(ErrorKind::Unsupported, "change", why));
         }
-        self.change(id, |_| Ok(Edit { run_at: Some(time.max(now)), payload: None })).await
+        self.change(id, |_| Ok(Edit { run_at: Some(time), payload: None })).await
     }
 
     /// Replaces the payload of a queued or retrying task, with at most 256 KiB. The task keeps its ID, time, headers and

@@ -1,18 +1,21 @@
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+mod set;
 
-use clap::{ArgGroup, Args, Subcommand};
+use std::{collections::BTreeSet, sync::Arc};
+
+use clap::{Args, Subcommand};
 use postrider::{
-    Schedule, Schedules, Store, WorkQueue, operations::shell_word, schedule::ScheduleInfo,
+    Schedules, Store,
+    operations::{Proposal, shell_word},
+    schedule::ScheduleInfo,
     store::Tenant,
 };
 use serde_json::json;
 
+use self::set::Set;
 use super::{
     connection::StoreOption,
-    json_input,
+    consent::Consent,
     output::{self, printable, short, table},
-    services::Services,
-    submit::TaskArguments,
     tenants::TenantOption,
 };
 use crate::Result;
@@ -36,7 +39,7 @@ pub(crate) struct Arguments {
 enum Command {
     /// List schedules with their next and last run
     List(Paging),
-    /// Create or change a schedule that submits a task. A service with `run_time_schedules` runs it
+    /// Create a schedule that submits a task, or change the given parts of one. A service with `run_time_schedules` runs it
     Set(Box<Set>),
     /// Run a schedule once now, also if it is paused
     Run(Name),
@@ -45,7 +48,12 @@ enum Command {
     /// Let a paused schedule run again, from its next tick on
     Resume(Name),
     /// Forget a schedule that no running instance defines, or delete one that was set at run time
-    Remove(Name),
+    Remove {
+        #[command(flatten)]
+        schedule: Name,
+        #[command(flatten)]
+        consent: Consent,
+    },
 }
 
 #[derive(Args)]
@@ -64,35 +72,15 @@ struct Paging {
     max: u32,
 }
 
-#[derive(Args)]
-#[command(group = ArgGroup::new("times").required(true))]
-struct Set {
-    #[command(flatten)]
-    services: Services,
-    /// Name of the schedule
-    name: String,
-    #[command(flatten)]
-    task: TaskArguments,
-    /// Its times, as in a crontab
-    #[arg(long, value_name = "EXPRESSION", group = "times")]
-    cron: Option<String>,
-    /// Its interval
-    #[arg(long, value_name = "SECONDS", group = "times")]
-    every: Option<u64>,
-    /// Time zone of the cron expression, such as Europe/Berlin. Default: UTC
-    #[arg(long, value_name = "ZONE", conflicts_with = "every")]
-    time_zone: Option<String>,
-}
-
 pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
     let store = store.open().await?;
-    let name = match command {
+    let (name, consent) = match command {
         Command::List(paging) => return list_all(&store, tenant.get(), &paging, json).await,
-        Command::Set(arguments) => return set(&store, tenant.get(), *arguments, json).await,
-        Command::Run(ref it)
-        | Command::Pause(ref it)
-        | Command::Resume(ref it)
-        | Command::Remove(ref it) => &it.name,
+        Command::Set(set) => return set.run(&store, tenant.get(), json).await,
+        Command::Run(ref it) | Command::Pause(ref it) | Command::Resume(ref it) => {
+            (&it.name, Consent::default())
+        }
+        Command::Remove { ref schedule, consent } => (&schedule.name, consent),
     };
     let schedules = find(&store, tenant.get(), name).await?;
     let (done, run_id) = match command {
@@ -102,7 +90,7 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
         }
         Command::Pause(_) => (schedules.pause(name).await.map(|()| "paused")?.to_owned(), None),
         Command::Resume(_) => (schedules.resume(name).await.map(|()| "resumed")?.to_owned(), None),
-        _ => (schedules.remove(name).await.map(|()| "removed")?.to_owned(), None),
+        _ => (remove(&schedules, name, consent).await.map(|()| "removed")?.to_owned(), None),
     };
     if json {
         return output::json(&json!({ "run_id": run_id, "schedule": schedules.get(name).await? }));
@@ -110,44 +98,15 @@ pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -
     Ok(format!("{} {done}\n", printable(name)))
 }
 
-async fn set(
-    store: &Arc<dyn Store>,
-    tenant: Option<Tenant>,
-    arguments: Set,
-    json: bool,
-) -> Result<String> {
-    let Set { services, name, task, cron, every, time_zone } = arguments;
-    let params = json_input::read(&task.json_params)?;
-    let schedule = match cron {
-        Some(expression) => {
-            time_zone.into_iter().fold(Schedule::cron(&name, expression), Schedule::time_zone)
-        }
-        None => Schedule::every(&name, Duration::from_secs(every.unwrap_or(0))),
+async fn remove(schedules: &Schedules, name: &str, consent: Consent) -> Result<()> {
+    let propose = async || {
+        let definition =
+            schedules.get(name).await?.ok_or("the schedule was just removed")?.definition;
+        let question = format!("remove: the schedule '{name}' ({definition}) is deleted");
+        Ok((question, Proposal::listing([name]).of(definition)))
     };
-    services
-        .with(async |transport, naming| {
-            let own = Tenant::of(transport);
-            if tenant.is_some_and(|tenant| tenant != own) {
-                return Err(format!(
-                    "--broker and --prefix select the tenant '{own}'; leave out --tenant"
-                )
-                .into());
-            }
-            task.check_queue(transport, naming).await?;
-            let (schedules, queue) =
-                (Schedules::new(store, own), WorkQueue::builder(transport).store(store));
-            let kind = (&*task.queue, task.task_type());
-            schedules
-                .set_named(&queue.connect().await?, schedule, kind, &params, task.options())
-                .await?;
-            let info = schedules.get(&name).await?;
-            if json {
-                output::json(&json!({ "schedule": info }))
-            } else {
-                Ok(list(info.as_slice()))
-            }
-        })
-        .await
+    consent.confirm_unchanged(propose).await?;
+    Ok(schedules.remove(name).await?)
 }
 
 async fn tenants(store: &Arc<dyn Store>, selected: Option<Tenant>) -> Result<BTreeSet<Tenant>> {
