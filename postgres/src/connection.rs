@@ -21,7 +21,7 @@ use crate::{
     pooler::is_pooled,
     schema::Schema,
     tls::Tls,
-    value::Value,
+    value::{Unlogged, Value},
 };
 
 /// Plans are kept as long as the session. The tables may be empty when they are made, and scans and joins of whole
@@ -220,7 +220,8 @@ impl Connection {
         values: &[&dyn Value],
     ) -> Result<Vec<Row>, Failure> {
         let client = &self.client;
-        let untyped = values.iter().map(|value| *value as &(dyn ToSql + Sync));
+        let unlogged: Vec<_> = values.iter().map(|value| Unlogged(*value)).collect();
+        let untyped = unlogged.iter().map(|value| value as &(dyn ToSql + Sync));
         let types = values.iter().map(|value| value.sql_type());
         match &self.session {
             Session::Own(statements) => {

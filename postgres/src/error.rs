@@ -60,6 +60,12 @@ impl Failure {
     /// Converts it into an error of `operation`. The outcome of a lost `commit` or `reassign` is unknown.
     pub fn explain(&self, operation: &'static str) -> Error {
         let (kind, reason) = match self {
+            Self::Rejected(code, _)
+                if kind_of(code) == ErrorKind::Invalid && operation != "migrate" =>
+            {
+                return Error::new(ErrorKind::Invalid, operation, unstorable(code))
+                    .with_outage_mark(false);
+            }
             Self::NotSent(kind, reason) => (*kind, reason),
             Self::Rejected(code, reason) => (kind_of(code), reason),
             Self::Lost(reason) if matches!(operation, "commit" | "reassign") => {
@@ -88,6 +94,17 @@ impl From<tokio_postgres::Error> for Failure {
             }
         }
     }
+}
+
+/// Describes a refused value in our own words, because callers and HTTP clients read them. The text of the server can quote
+/// values and name tables. It is in the server's log.
+fn unstorable(code: &SqlState) -> String {
+    let why = match code.code() {
+        "22021" | "22P05" => "a text contains a character that cannot be stored, such as NUL",
+        other if other.starts_with("54") => "a value is too large to be stored",
+        _ => "a value cannot be stored",
+    };
+    format!("{why} (code {})", code.code())
 }
 
 /// More severe errors end the connection, perhaps after the commit. So do those of the class 08, with which a pooler
@@ -136,6 +153,15 @@ fn kind_of(code: &SqlState) -> ErrorKind {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_value_is_explained_without_the_text_of_the_server() {
+        for code in ["22021", "22P02", "54000"] {
+            let failure = Failure::Rejected(SqlState::from_code(code), "in table cards".to_owned());
+            let text = failure.explain("commit").to_string();
+            assert!(text.contains(code) && !text.contains("cards"), "{text}");
+        }
+    }
 
     #[test]
     fn only_the_values_of_a_statement_are_no_outage() {

@@ -1,5 +1,8 @@
+use std::{error::Error, fmt};
+
+use bytes::BytesMut;
 use chrono::{DateTime, Utc};
-use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use uuid::Uuid;
 
 /// A parameter of a statement. With its type, the statement need not be prepared first.
@@ -49,4 +52,30 @@ impl<T: Element> Value for Vec<T> {
     fn sql_type(&self) -> Type {
         T::ARRAY
     }
+}
+
+/// A value that shows only its type, because the driver logs all parameters at the level `debug`.
+pub(crate) struct Unlogged<'a>(pub(crate) &'a dyn Value);
+
+impl fmt::Debug for Unlogged<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "<{}>", self.0.sql_type())
+    }
+}
+
+impl ToSql for Unlogged<'_> {
+    fn to_sql(
+        &self,
+        ty: &Type,
+        out: &mut BytesMut,
+    ) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
+        self.0.to_sql_checked(ty, out)
+    }
+
+    /// The value checks the type itself.
+    fn accepts(_: &Type) -> bool {
+        true
+    }
+
+    to_sql_checked!();
 }

@@ -5,6 +5,7 @@ mod crash;
 mod failover;
 mod indexes;
 mod locks;
+mod logs;
 mod own_pooler;
 mod own_server;
 mod recipes;
