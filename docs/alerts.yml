@@ -9,7 +9,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "An instance of {{ $labels.service }} needs a restart"
-          description: "A part has ended or is stalled. /health of {{ $labels.instance }} has the error."
+          description: "A part has ended or is stalled. The log of {{ $labels.instance }} has the error."
 
       - alert: PostriderNotReady
         expr: max by (job, service) (postrider_service_ready) == 0

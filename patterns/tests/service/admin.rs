@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, sync::Arc};
 
 use postrider_core::{Env, ErrorKind, Transport};
-use postrider_patterns::RunningService;
+use postrider_patterns::{HandlerError, RunningService, service::ProblemKind};
 use serde_json::Value;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -13,8 +13,8 @@ use tokio::{
 use crate::{
     server, service,
     support::{
-        Gate, Patterns, SECOND, World, assert_at_most, eventually_async, in_time, remove_queue,
-        tests,
+        Gate, Job, Patterns, SECOND, World, assert_at_most, eventually_async, in_time,
+        remove_queue, tests,
     },
     worker,
 };
@@ -24,6 +24,7 @@ tests! {
         reports_health_readiness_and_metrics_until_the_service_has_stopped,
         serves_the_plan,
         reports_the_error_of_an_ended_part,
+        serves_the_code_of_an_error_but_not_its_text,
         dropping_the_service_closes_connections,
         answers_while_many_connections_are_idle,
         closes_connections_of_slow_clients_and_after_one_request,
@@ -116,7 +117,7 @@ async fn reports_the_error_of_an_ended_part(world: &World) {
     let body = wait_for_status(address, "/health", 503).await;
     let part = &body["parts"][0];
     assert_eq!(part["state"], "ended");
-    assert!(part["error"].as_str().unwrap().contains("job"), "{part}");
+    assert_eq!((&part["queue"], part["error"].is_string()), (&"job".into(), true), "{part}");
     assert_eq!(body["parts"][1]["state"], "consuming");
     assert_eq!(get_json(address, "/ready").await.0, 503);
     let (status, snapshot) = get_json(address, "/snapshot").await;
@@ -127,6 +128,24 @@ async fn reports_the_error_of_an_ended_part(world: &World) {
     }
     let (_, text) = get(address, "/metrics").await.unwrap();
     assert!(text.contains("postrider_service_live{service=\"mail\"} 0"), "{text}");
+}
+
+async fn serves_the_code_of_an_error_but_not_its_text(world: &World) {
+    let transport = world.transport().await;
+    let refuse = async |_: Job, _| Err(HandlerError::rejected("NO_CARD", "ann@example.org"));
+    let running = service(&transport).worker(worker().on(refuse)).admin(ANY_PORT).start().await;
+    let running = running.unwrap();
+    world.submit(&transport, [1]).await;
+    let problems = async || running.monitor().health().problems;
+    eventually_async(problems, |all| all.iter().any(|it| it.kind == ProblemKind::DeadLetters))
+        .await;
+    let address = running.admin_address().unwrap();
+    for path in ["/health", "/ready", "/snapshot", "/metrics", "/asyncapi"] {
+        let (_, body) = get(address, path).await.unwrap();
+        assert!(!body.contains("ann@"), "{path}: {body}");
+    }
+    let part = &get_json(address, "/snapshot").await.1["parts"][0];
+    assert_eq!(part["last_dead_letter"]["message"], "NO_CARD");
 }
 
 async fn dropping_the_service_closes_connections(world: &World) {

@@ -1,7 +1,10 @@
 use postrider_core::{ConnectionState, MissingResource};
 use serde_json::{Value, json};
 
-use crate::service::{PartHealth, PartState, ServiceHealth};
+use crate::{
+    error::class_of,
+    service::{PartHealth, PartState, ServiceHealth},
+};
 
 pub(super) fn json(service: &str, health: &ServiceHealth) -> Value {
     json!({
@@ -32,7 +35,8 @@ fn part(part: &PartHealth) -> Value {
             (paused_queue, full_queue) = (Some(queue), Some(dead_letter_queue));
             Some(reason.clone())
         }
-        PartState::Ended(error) => error.as_ref().map(ToString::to_string),
+        // The text can be that of a background task.
+        PartState::Ended(error) => error.as_deref().map(|it| class_of(it).as_str().to_owned()),
         _ => part.problem.clone(),
     };
     let stats = part.stats;

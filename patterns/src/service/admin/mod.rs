@@ -4,6 +4,7 @@ mod body;
 mod bounded_listener;
 mod gauges;
 mod prometheus;
+mod redaction;
 
 use std::{future::pending, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -176,17 +177,17 @@ async fn close_after_response(mut response: Response) -> Response {
 }
 
 async fn health(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
-    let health = monitor.health();
+    let health = redaction::health(monitor.health());
     (status(health.is_live()), Json(body::json(monitor.service(), &health)))
 }
 
 async fn ready(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
-    let health = monitor.health();
+    let health = redaction::health(monitor.health());
     (status(health.is_ready()), Json(body::json(monitor.service(), &health)))
 }
 
 async fn snapshot(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {
-    Json(monitor.snapshot())
+    Json(redaction::snapshot(monitor.snapshot()))
 }
 
 async fn metrics(State(monitor): State<ServiceMonitor>) -> impl IntoResponse {

@@ -83,7 +83,8 @@ impl Attempts {
                 continue;
             }
             if error.class() != ErrorClass::Rejected && !self.cancellation.is_cancelled() {
-                let failure = format_args!("a step of saga '{}' failed: {error}", self.saga);
+                let (code, why) = (error.code(), error.message());
+                let failure = format_args!("{code}: a step of saga '{}' failed: {why}", self.saga);
                 self.runner.last_failure.set(self.runner.env.timestamp(), failure);
             }
             if error.is_outage() && !self.cancellation.is_cancelled() {
