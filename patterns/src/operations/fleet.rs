@@ -128,14 +128,18 @@ impl Fleet {
             look_up(&self.link, &mut overview, self.deadline()).await;
             Ok::<_, Error>((overview, found))
         };
-        let in_store = async {
-            let Some(store) = &self.store else { return Ok(Vec::new()) };
-            Ok(store_problems::read(store, &self.link, self.timeout.saturating_mul(2)).await)
-        };
+        let in_store = async { Ok(self.survey_store().await) };
         let ((mut overview, mut found), stored) = tokio::try_join!(in_broker, in_store)?;
         found.extend(store_problems::unreported(stored, &overview));
         problems::collect(&mut overview, found);
         Ok(overview)
+    }
+
+    /// Returns only the problems in the [store](Self::store), including its outage. This works while the broker is down.
+    /// Cancellation safe.
+    pub async fn survey_store(&self) -> Vec<FleetProblem> {
+        let Some(store) = &self.store else { return Vec::new() };
+        store_problems::read(store, &self.link, self.timeout.saturating_mul(2)).await
     }
 
     /// Pauses a part on all instances of a service, including those that start or reconnect later.

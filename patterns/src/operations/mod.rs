@@ -51,6 +51,7 @@ mod merge;
 mod moments;
 mod names;
 mod overview;
+mod paused_schedules;
 mod problems;
 mod projection_catalog;
 mod proposal;

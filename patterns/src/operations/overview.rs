@@ -18,7 +18,7 @@ use crate::service::{
 pub struct Overview {
     /// When the survey ended.
     pub taken_at: DateTime<Utc>,
-    /// What needs attention, the most severe first. A problem of several instances appears once.
+    /// What needs attention, the most severe first. A problem of several instances, or of a shared outbox, appears once.
     pub problems: Vec<FleetProblem>,
     /// The services by name, including those without an instance.
     pub services: Vec<ServiceOverview>,
@@ -52,7 +52,8 @@ impl Overview {
         let is_it = |name: &Option<String>| name.as_deref() == Some(service);
         self.services.retain(|it| it.name == service);
         self.queues.retain(|it| queues.contains(&it.name));
-        self.problems.retain(|it| it.service.is_none() || is_it(&it.service));
+        self.problems
+            .retain(|it| it.service.is_none() || it.services().any(|name| name == service));
         self.edges.retain(|it| is_it(&it.from) || is_it(&it.to));
         Ok(self)
     }
@@ -83,15 +84,25 @@ pub struct FleetProblem {
     /// As in [`Problem`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) names_repair: bool,
+    /// The further services that have the problem, because they share an outbox.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_services: Vec<String>,
+    /// As in [`Problem`].
+    #[serde(skip)]
+    pub(super) store: Option<String>,
 }
 
 impl FleetProblem {
+    /// Returns [`service`](Self::service) and [`other_services`](Self::other_services).
+    pub fn services(&self) -> impl Iterator<Item = &str> {
+        self.service.iter().chain(&self.other_services).map(String::as_str)
+    }
     pub(super) fn new(severity: Severity, kind: ProblemKind, message: String) -> Self {
         Self { severity, kind, message, ..Self::default() }
     }
 
     pub(super) fn of(service: &str, problem: Problem) -> Self {
-        let Problem { severity, kind, part, subject, message, reassignment, names_repair } =
+        let Problem { severity, kind, part, subject, message, reassignment, names_repair, store } =
             problem;
         let service = Some(service.to_owned());
         Self {
@@ -104,6 +115,8 @@ impl FleetProblem {
             message,
             reassignment,
             names_repair,
+            other_services: Vec::new(),
+            store,
         }
     }
 }

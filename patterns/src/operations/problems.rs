@@ -35,7 +35,28 @@ pub(super) fn collect(overview: &mut Overview, others: Vec<FleetProblem>) {
             part.problem = own.iter().copied().find(applies).cloned();
         }
     }
-    overview.problems = problems;
+    overview.problems = each_outbox_once(problems);
+}
+
+/// Every service reports the outbox of its store.
+fn each_outbox_once(problems: Vec<FleetProblem>) -> Vec<FleetProblem> {
+    let mut listed = Vec::<FleetProblem>::new();
+    for problem in problems {
+        let is_same =
+            |it: &&mut FleetProblem| (&it.store, it.severity) == (&problem.store, problem.severity);
+        let Some(known) = problem.store.as_ref().and_then(|_| listed.iter_mut().find(is_same))
+        else {
+            listed.push(problem);
+            continue;
+        };
+        // Only the service with the active relay can add its error.
+        if problem.message.contains(": ") && !known.message.contains(": ") {
+            known.message = problem.message;
+        }
+        known.other_services.extend(problem.service);
+        known.instances.extend(problem.instances);
+    }
+    listed
 }
 
 /// Instances word a problem differently, for example with the counts of different moments. So the first problem of an instance

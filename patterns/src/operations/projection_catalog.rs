@@ -31,6 +31,8 @@ pub struct ProjectionCatalog {
     store: Arc<dyn Store>,
     /// Those of entities, by their names.
     kinds: BTreeMap<String, ProjectionKind>,
+    /// The projections with a row for each entity, and what precedes its key in the stream of that.
+    streams: Vec<(String, String)>,
 }
 
 /// Stored rows, in the order of their keys.
@@ -72,11 +74,20 @@ impl ProjectionCatalog {
     /// Those of the store.
     pub async fn read(store: &Arc<dyn Store>) -> Result<Self> {
         let definitions = Projection::definitions(&**store).await?;
+        let own_rows = definitions.iter().filter(|(_, it)| it.has_own_rows());
+        let streams = own_rows.map(|(name, it)| (name.clone(), it.streams.clone())).collect();
         let kinds = definitions.into_iter().map(|(name, definition)| {
             let version = definition.version_of_rows();
             (name, version.map_or(ProjectionKind::Tables, ProjectionKind::Rows))
         });
-        Ok(Self { store: Arc::clone(store), kinds: kinds.collect() })
+        Ok(Self { store: Arc::clone(store), kinds: kinds.collect(), streams })
+    }
+
+    /// Returns the views that have a row for each entity of this type, with the key of the row of this one.
+    pub fn views_of<'a>(&'a self, stream: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let views = self.streams.iter();
+        views
+            .filter_map(|(name, start)| Some((name.as_str(), stream.strip_prefix(start.as_str())?)))
     }
 
     /// Returns the kind of the projection with exactly this name.
@@ -160,11 +171,27 @@ impl ProjectionCatalog {
     /// - [`ErrorKind::Invalid`] for a projection with SQL tables
     /// - those of the store
     pub async fn rows(&self, name: &str, after: &str, max: usize) -> Result<RowPage> {
+        self.rows_with_prefix(name, "", after, max).await
+    }
+
+    /// As [`rows`](Self::rows), for the keys that begin with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// As [`rows`](Self::rows).
+    pub async fn rows_with_prefix(
+        &self,
+        name: &str,
+        prefix: &str,
+        after: &str,
+        max: usize,
+    ) -> Result<RowPage> {
         check_text("query", name)?;
+        check_text("query", prefix)?;
         check_text("query", after)?;
         let failed = |kind, why| Error::new(kind, "query", why).with_context("view", name);
         let mut projection = Projection::status(&self.store, name).await?;
-        if projection.is_none() && self.items(name, "", 1).await?.is_empty() {
+        if projection.is_none() && self.items(name, "", "", 1).await?.is_empty() {
             let versions = self.versions(name).await?.into_iter();
             let furthest = versions.max_by_key(|status| (status.position, status.has_instances));
             let why = "no projection has this name, and no view with this name has rows";
@@ -176,7 +203,7 @@ impl ProjectionCatalog {
             let why = "this projection writes your own tables; read them with SQL";
             return Err(failed(ErrorKind::Invalid, why));
         }
-        let mut items = self.items(&view, after, max.saturating_add(1)).await?;
+        let mut items = self.items(&view, prefix, after, max.saturating_add(1)).await?;
         let has_more = items.len() > max;
         items.truncate(max);
         let next = items.last().filter(|_| has_more).map(|item| item.key.clone());
@@ -184,8 +211,9 @@ impl ProjectionCatalog {
         Ok(RowPage { view, projection, rows, next })
     }
 
-    async fn items(&self, view: &str, after: &str, max: usize) -> Result<Vec<Item>> {
-        self.store.items(&ItemQuery::new(format!("{VIEW}{view}"), max).with_after(after)).await
+    async fn items(&self, view: &str, prefix: &str, after: &str, max: usize) -> Result<Vec<Item>> {
+        let query = ItemQuery::new(format!("{VIEW}{view}"), max);
+        self.store.items(&query.with_prefix(prefix).with_after(after)).await
     }
 }
 

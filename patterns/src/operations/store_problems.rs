@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use postrider_core::Result;
 use tokio::time::timeout;
 
-use super::{FleetProblem, Overview, problems::count};
+use super::{FleetProblem, Overview, paused_schedules, problems::count};
 use crate::{
     consumer::{Defaults, brief},
     event_sourcing::Projection,
@@ -34,12 +34,13 @@ pub(super) async fn read(
             projections(store),
             outbox(store),
             lines(store),
+            paused_schedules::read(store),
             unattended_work(store, link)
         )
     };
     let (severity, message) = match timeout(limit, reading).await {
-        Ok(Ok((sagas, projections, outbox, lines, tenants))) => {
-            return [sagas, projections, outbox, lines, tenants].concat();
+        Ok(Ok((sagas, projections, outbox, lines, paused, tenants))) => {
+            return [sagas, projections, outbox, lines, paused, tenants].concat();
         }
         Ok(Err(error)) => (Severity::Down, format!("the store is unavailable: {}", brief(error))),
         Err(_elapsed) => (Severity::Degraded, format!("the store did not answer within {limit:?}")),

@@ -193,6 +193,9 @@ pub struct Problem {
     /// Whether the message names the repair, which is not the usual one of its kind.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) names_repair: bool,
+    /// For a problem of an outbox: a name that is the same in all services with its store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) store: Option<String>,
 }
 
 impl Problem {
@@ -205,6 +208,7 @@ impl Problem {
             message,
             reassignment: None,
             names_repair: false,
+            store: None,
         }
     }
 

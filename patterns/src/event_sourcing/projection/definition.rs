@@ -52,6 +52,10 @@ impl Definition {
         (self.output != Output::Tables).then_some(self.version)
     }
 
+    pub(crate) fn has_own_rows(&self) -> bool {
+        self.output == Output::OwnRows
+    }
+
     pub(crate) fn follows(&self, stream: &str) -> bool {
         stream.starts_with(&self.streams)
     }

@@ -30,7 +30,9 @@ pub(crate) enum Condition {
 
 impl SagaInfo {
     /// Whether failed tasks are its only problem. A broken saga has another one, such as a refused undo.
-    pub(crate) fn awaits_redrive(&self) -> bool {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_redrive(&self) -> bool {
         self.holds_only_tasks() && self.condition() != Condition::Broken
     }
 

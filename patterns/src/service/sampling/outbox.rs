@@ -15,8 +15,8 @@ use crate::{
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
     store::{
-        Board, Counting, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
-        kinds::{OUTBOX, TASK_MERGE, UNPUBLISHED_MESSAGE},
+        Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
+        kinds::{OUTBOX, PROBE, TASK_MERGE, UNPUBLISHED_MESSAGE},
         stranded, with_clock_of,
     },
 };
@@ -84,7 +84,11 @@ impl Sampler {
                 });
                 let outbox =
                     OutboxSnapshot { waiting, oldest_age_seconds: age.as_secs(), unpublished };
-                output.send_replace(Reading::new(outbox, stays.into_iter().chain(set_aside)));
+                let mut problems: Vec<_> = stays.into_iter().chain(set_aside).collect();
+                for problem in &mut problems {
+                    problem.store = first_service(board.store()).await;
+                }
+                output.send_replace(Reading::new(outbox, problems));
                 sleep(pause(INTERVAL, waiting + unpublished, now - start)).await;
             }
         })
@@ -132,6 +136,12 @@ async fn status(board: &Board, tenant: &Tenant) -> Result<OutboxStatus> {
         }
     }
     Ok(OutboxStatus::default())
+}
+
+/// Stores have no names, but each service leaves its own in the store that it probes.
+async fn first_service(store: &Arc<dyn Store>) -> Option<String> {
+    let probes = timeout(TIMEOUT, store.items(&ItemQuery::new(PROBE, 1))).await;
+    Some(probes.ok()?.ok()?.pop()?.key)
 }
 
 fn since(earlier: DateTime<Utc>, now: DateTime<Utc>) -> Duration {
