@@ -1,4 +1,4 @@
-// Live refresh, shortcuts and the theme. Every page and form also works without this script.
+// Live refresh, drafts, shortcuts and the theme. Every page and form also works without this script.
 "use strict";
 
 const root = document.documentElement;
@@ -28,7 +28,6 @@ function switchTheme() {
 // Live refresh
 
 const REFRESH_TIMEOUT_MS = 15000;
-const edited = new WeakSet();
 let isPaused = false;
 let isPointerDown = false;
 
@@ -45,7 +44,7 @@ function patch(node, fresh) {
     if (node.nodeValue !== fresh.nodeValue) node.nodeValue = fresh.nodeValue;
     return;
   }
-  if (edited.has(node) || node.isEqualNode(fresh)) return;
+  if (node.hasAttribute("data-edited") || node.isEqualNode(fresh)) return;
   for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
     const value = fresh.getAttribute(name);
     if (name === "open" || value === node.getAttribute(name)) continue;
@@ -83,8 +82,10 @@ function patchChildren(parent, fresh) {
 
 // A patch could remove the selected text or the half-filled form, or move a button from under the pointer.
 function isBusy() {
-  const forms = [...document.querySelectorAll("main form[method=post]")];
-  const isEditing = forms.some((form) => edited.has(form) || form.hasAttribute("aria-busy"));
+  const isEditing = [...document.querySelectorAll("main form[method=post]")].some((form) => {
+    const isInUse = form.contains(document.activeElement) || [...form.elements].some((it) => it.matches("textarea, input:checked"));
+    return form.hasAttribute("aria-busy") || (form.hasAttribute("data-edited") && isInUse);
+  });
   return isPaused || isPointerDown || isEditing || !getSelection().isCollapsed;
 }
 
@@ -123,15 +124,63 @@ async function keepFresh() {
   showLive();
 }
 
+// A patch keeps the choice of a list, so that is no edit.
 function markEdited({ target: { form } }) {
   if (!form) return;
   const isChanged = (field) =>
-    field.matches("select") ||
     field.checked !== field.defaultChecked ||
     (field.matches("textarea, input:not([type=checkbox], [type=radio])") && field.value !== field.defaultValue);
-  if ([...form.elements].some(isChanged)) edited.add(form);
-  else edited.delete(form);
+  form.toggleAttribute("data-edited", [...form.elements].some(isChanged));
+  for (const field of form.querySelectorAll("[data-json]")) checkJson(field);
   showLive();
+}
+
+function checkJson(field) {
+  try {
+    JSON.parse(field.value.trim() || "null");
+    field.setCustomValidity("");
+  } catch (error) {
+    field.setCustomValidity(`This is not valid JSON: ${error.message}`);
+  }
+}
+
+// Drafts. A question or a failure replaces the page of a form, so its fields are kept until the next page.
+
+const isPosted = () => document.body.hasAttribute("data-posted");
+const fieldsOf = (form) => [...form.elements].filter((it) => it.name && it.type !== "password");
+const nameOf = (field) => (field.type === "checkbox" ? `${field.name}=${field.value}` : field.name);
+const readDraft = () => attempt(() => JSON.parse(sessionStorage.getItem("draft")));
+const writeDraft = (draft) => attempt(() => sessionStorage.setItem("draft", JSON.stringify(draft)));
+
+function changeDraft(change) {
+  const draft = readDraft();
+  if (draft) change(draft);
+  writeDraft(draft);
+}
+
+function saveDraft(form) {
+  const values = fieldsOf(form).map((it) => [nameOf(it), it.type === "checkbox" ? it.checked : it.value]);
+  writeDraft({ path: location.pathname, action: form.getAttribute("action"), values: Object.fromEntries(values) });
+}
+
+function restoreDraft({ path, action, values }) {
+  const form = [...document.forms].find((it) => it.getAttribute("action") === action);
+  if (!form || path !== location.pathname) return;
+  for (const field of fieldsOf(form).filter((it) => Object.hasOwn(values, nameOf(it)))) {
+    field[field.type === "checkbox" ? "checked" : "value"] = values[nameOf(field)];
+  }
+  form.closest("details")?.setAttribute("open", "");
+  markEdited({ target: { form } });
+}
+
+function prepareReturn(back) {
+  // Otherwise the browser would have to send the form again when its history returns here.
+  history.replaceState(null, "", back.href);
+  // The operator has been told of the other change, so the draft now applies to the present revision.
+  if (back.hasAttribute("data-conflict")) changeDraft((draft) => delete draft.values.revision);
+  back.addEventListener("click", () => changeDraft((draft) => (draft.isWanted = true)));
+  // The browser may have kept a question that was answered since.
+  addEventListener("pageshow", (event) => event.persisted && back.click());
 }
 
 // Shortcuts
@@ -171,6 +220,7 @@ function onSubmit(event) {
   if (event.target.getAttribute("method") !== "post") return;
   if (event.target.hasAttribute("aria-busy")) event.preventDefault();
   event.target.setAttribute("aria-busy", "true");
+  if (!isPosted()) saveDraft(event.target);
 }
 
 addEventListener("pageshow", () => {
@@ -190,11 +240,13 @@ document.addEventListener("DOMContentLoaded", () => {
   byId("theme").addEventListener("click", switchTheme);
   byId("live").addEventListener("click", switchLive);
   byId("keys").addEventListener("click", shortcuts.get("?"));
-  // The history keeps what was typed into the form; the link would not.
-  document.querySelector("[data-back]")?.addEventListener("click", (event) => {
-    event.preventDefault();
-    history.back();
-  });
+  document.querySelectorAll("[data-back]").forEach(prepareReturn);
+  if (!isPosted()) {
+    const draft = readDraft();
+    writeDraft(null);
+    const isReturn = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
+    if (draft && (draft.isWanted || isReturn)) restoreDraft(draft);
+  }
   document.addEventListener("keydown", onKey);
   document.addEventListener("input", markEdited);
   document.addEventListener("submit", onSubmit);

@@ -1,52 +1,20 @@
 //! Decides from the headers of a request whether it may read or change anything.
 
-use std::{
-    fmt,
-    hint::black_box,
-    net::{IpAddr, SocketAddr},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use axum::http::{
     HeaderMap, HeaderName,
     header::{AUTHORIZATION, COOKIE, HOST, ORIGIN},
 };
-use percent_encoding::percent_decode_str;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result};
 
-use crate::{base_path::BasePath, format::encode, operator::Operator, page::Failure};
-
-const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip"];
-
-#[derive(Clone)]
-pub(crate) struct Token(String);
-
-impl Token {
-    pub(crate) const fn new(text: String) -> Self {
-        Self(text)
-    }
-
-    /// Never uses the `Env` of the transport, whose numbers may follow from a seed.
-    fn random() -> Self {
-        Self([(); 4].map(|()| format!("{:016x}", Env::system().random())).concat())
-    }
-
-    pub(crate) fn reveal(&self) -> &str {
-        &self.0
-    }
-
-    /// The duration depends only on the length of `guess`.
-    fn matches(&self, guess: &str) -> bool {
-        let pairs = guess.bytes().zip(self.0.bytes().cycle());
-        let lengths = guess.len() ^ self.0.len();
-        pairs.fold(lengths, |differences, (a, b)| black_box(differences | usize::from(a ^ b))) == 0
-    }
-}
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(hidden)")
-    }
-}
+use crate::{
+    base_path::BasePath,
+    operator::Operator,
+    page::Failure,
+    sessions::{Rights, Sessions},
+    token::Token,
+};
 
 /// The options of a console that concern its access.
 #[derive(Debug, Default)]
@@ -60,8 +28,6 @@ pub(crate) struct Options {
 }
 
 pub(crate) struct Access {
-    /// Whether direct requests from this machine may read without the token.
-    is_open_locally: bool,
     /// Whether the users are those of an application.
     pub(crate) is_mounted: bool,
     is_read_only: bool,
@@ -72,40 +38,24 @@ pub(crate) struct Access {
     pub(crate) user_header: HeaderName,
     /// Contains the port, because browsers share cookies between the ports of a host.
     cookie_name: String,
-}
-
-/// What a request may do.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rights {
-    Nothing,
-    /// It reads without a token, and is asked for one at a change.
-    Local,
-    ReadOnly,
-    All,
+    sessions: Sessions,
 }
 
 impl Access {
     /// Generates a token unless one is chosen. A mounted console has no `address`.
     pub(crate) fn new(address: Option<SocketAddr>, options: Options) -> Result<Self> {
         let Options { token, read_token, is_read_only, hosts, base_path, user_header } = options;
-        // Each of these options suggests a proxy, whose requests can look exactly like local ones.
-        let is_shared = token.is_some()
-            || read_token.is_some()
-            || user_header.is_some()
-            || !hosts.is_empty()
-            || !base_path.is_empty();
-        let is_open_locally =
-            !is_shared && address.is_some_and(|it| it.ip().to_canonical().is_loopback());
         let token = token.unwrap_or_else(Token::random);
         let invalid = |why: String| Err(Error::new(ErrorKind::Invalid, "console", why));
-        let is_valid = |Token(text): &Token| {
+        let is_valid = |token: &Token| {
+            let text = token.reveal();
             (16..=512).contains(&text.len()) && text.bytes().all(|it| it.is_ascii_graphic())
         };
         if !is_valid(&token) || !read_token.iter().all(is_valid) {
             let why = "a token must have 16 to 512 printable ASCII characters, without spaces";
             return invalid(why.to_owned());
         }
-        if read_token.iter().any(|it| token.matches(&it.0)) {
+        if read_token.iter().any(|it| token.matches(it.reveal())) {
             return invalid(
                 "the read-only token must differ from the token for changes".to_owned(),
             );
@@ -119,7 +69,6 @@ impl Access {
             return invalid(format!("{host:?} is not a host name; omit the scheme and the port"));
         }
         Ok(Self {
-            is_open_locally,
             is_mounted: address.is_none(),
             is_read_only,
             token,
@@ -128,6 +77,7 @@ impl Access {
             base: BasePath::new(&base_path)?,
             user_header,
             cookie_name: format!("postrider_{}", address.map_or(0, |it| it.port())),
+            sessions: Sessions::default(),
         })
     }
 
@@ -148,19 +98,16 @@ impl Access {
             Self::check_origin(headers, is_post)?;
             if operator.can_change { Rights::All } else { Rights::ReadOnly }
         } else {
-            let is_local = self.check_host(header(headers, HOST.as_str()).unwrap_or_default())?
-                && self.is_open_locally
-                && !PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
+            self.check_host(header(headers, HOST.as_str()).unwrap_or_default())?;
             let bearer =
                 header(headers, AUTHORIZATION.as_str()).and_then(|it| it.strip_prefix("Bearer "));
             let bearer = self.rights_of(bearer.unwrap_or_default());
             // Browsers add cookies on their own, but not this header.
             Self::check_origin(headers, is_post && bearer == Rights::Nothing)?;
-            bearer.max(self.rights_of_cookie(headers)).max(if is_local {
-                Rights::Local
-            } else {
-                Rights::Nothing
-            })
+            self.session_keys(headers)
+                .iter()
+                .map(|it| self.sessions.rights_of(it))
+                .fold(bearer, Ord::max)
         };
         Ok(if self.is_read_only && rights != Rights::Nothing { Rights::ReadOnly } else { rights })
     }
@@ -193,32 +140,31 @@ impl Access {
         Ok(())
     }
 
-    /// Ignores the origin, which differs behind a proxy that replaces `Host`. The form has the token, so another site
-    /// cannot forge it.
+    /// Ignores the origin, which differs behind a proxy that replaces `Host`. Another site cannot forge the form, because it
+    /// has neither the token nor the cookie.
     pub(crate) fn check_sign_in(&self, headers: &HeaderMap) -> Result<Rights, Failure> {
         let mut headers = headers.clone();
         headers.remove(ORIGIN);
         self.check(&headers, None, false)
     }
 
-    /// Returns whether the host is this machine. Any other name could point here by DNS rebinding; an IP address cannot.
-    fn check_host(&self, authority: &str) -> Result<bool, Failure> {
+    /// Any name could point here by DNS rebinding; an IP address cannot.
+    fn check_host(&self, authority: &str) -> Result<(), Failure> {
         let is_port = |text: &str| text.parse::<u16>().is_ok();
         let host = authority.rsplit_once(':').filter(|(_, port)| is_port(port));
         let host = host.map_or(authority, |(host, _)| host);
         let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(host);
-        match bare.parse::<IpAddr>() {
-            Ok(address) => Ok(address.to_canonical().is_loopback()),
-            Err(_) if host.eq_ignore_ascii_case("localhost") => Ok(true),
-            Err(_) if self.hosts.iter().any(|it| it.eq_ignore_ascii_case(host)) => Ok(false),
-            Err(_) => Err(Failure::forbidden(format!(
-                "The console does not serve the host name '{host}', only {}localhost and IP addresses. Start it with --allow-host.",
-                self.hosts.iter().flat_map(|it| ["'", it, "', "]).collect::<String>()
-            ))),
+        let mut names = self.hosts.iter().map(String::as_str).chain(["localhost"]);
+        if bare.parse::<IpAddr>().is_ok() || names.any(|it| it.eq_ignore_ascii_case(host)) {
+            return Ok(());
         }
+        Err(Failure::forbidden(format!(
+            "The console does not serve the host name '{host}', only {}localhost and IP addresses. Start it with --allow-host.",
+            self.hosts.iter().flat_map(|it| ["'", it, "', "]).collect::<String>()
+        )))
     }
 
-    fn rights_of_cookie(&self, headers: &HeaderMap) -> Rights {
+    fn session_keys(&self, headers: &HeaderMap) -> Vec<String> {
         // Cookies of other programs on this host need not be ASCII.
         let lines: Vec<_> = headers
             .get_all(COOKIE)
@@ -230,15 +176,14 @@ impl Access {
             .flat_map(|line| line.split(';'))
             .filter_map(|it| it.trim().split_once('='));
         let own = cookies.filter(|(name, _)| *name == self.cookie_name);
-        own.map(|(_, value)| self.rights_of(&percent_decode_str(value).decode_utf8_lossy()))
-            .fold(Rights::Nothing, Ord::max)
+        own.map(|(_, value)| value.to_owned()).collect()
     }
 
     pub(crate) const fn token(&self) -> &Token {
         &self.token
     }
 
-    pub(crate) fn rights_of(&self, guess: &str) -> Rights {
+    fn rights_of(&self, guess: &str) -> Rights {
         match (self.token.matches(guess), self.read_token.iter().any(|it| it.matches(guess))) {
             (true, _) => Rights::All,
             (_, true) => Rights::ReadOnly,
@@ -246,12 +191,26 @@ impl Access {
         }
     }
 
-    /// Returns the `Set-Cookie` header that signs a browser in.
-    pub(crate) fn cookie(&self, token: &str, headers: &HeaderMap) -> String {
+    /// Replaces the session of a browser. Returns its `Set-Cookie` header, or `None` for a wrong token.
+    pub(crate) fn sign_in(&self, token: &str, headers: &HeaderMap) -> Option<String> {
+        let rights = Some(self.rights_of(token)).filter(|it| *it != Rights::Nothing)?;
+        self.sign_out(headers);
+        Some(self.cookie(self.sessions.open(rights).reveal(), headers))
+    }
+
+    /// Ends the session of a browser. Returns the `Set-Cookie` header that removes its key.
+    pub(crate) fn sign_out(&self, headers: &HeaderMap) -> String {
+        for key in self.session_keys(headers) {
+            self.sessions.close(&key);
+        }
+        self.cookie("", headers) + "; Max-Age=0"
+    }
+
+    fn cookie(&self, value: &str, headers: &HeaderMap) -> String {
         let is_https = header(headers, "x-forwarded-proto") == Some("https")
             || header(headers, ORIGIN.as_str()).is_some_and(|it| it.starts_with("https:"));
         let secure = if is_https { "; Secure" } else { "" };
-        let (name, value, path) = (&self.cookie_name, encode(token), self.base.for_cookie());
+        let (name, path) = (&self.cookie_name, self.base.for_cookie());
         // With `Strict`, a link from another site would arrive without it. Links change nothing.
         format!("{name}={value}; Path={path}; HttpOnly; SameSite=Lax{secure}")
     }
@@ -259,29 +218,4 @@ impl Access {
 
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reading_needs_the_token_on_any_but_a_loopback_address() {
-        // Any client can send this header.
-        let headers = HeaderMap::from_iter([(HOST, "localhost:1".parse().unwrap())]);
-        for (address, can_read) in [
-            ("127.0.0.1:1", true),
-            ("[::1]:1", true),
-            ("0.0.0.0:1", false),
-            ("[::]:1", false),
-            ("192.0.2.1:1", false),
-        ] {
-            let access = Access::new(address.parse().ok(), Options::default()).unwrap();
-            assert_eq!(
-                access.check(&headers, None, false).unwrap() == Rights::Local,
-                can_read,
-                "{address}"
-            );
-        }
-    }
 }

@@ -8,8 +8,12 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Transport};
-use postrider_patterns::{Store, operations::Fleet};
-use tokio::task::JoinHandle;
+use postrider_patterns::{
+    Store,
+    operations::{Fleet, FleetProblem},
+    service::{ProblemKind, Severity},
+};
+use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -17,12 +21,15 @@ use crate::{
     audit::AuditLog,
     backend::{Backend, Missing, Source},
     page::Failure,
+    questions::Questions,
     selections::Selections,
     survey::{Survey, Surveys},
 };
 
 /// How long a page waits for the first survey, if it can be shown without one.
 const GLANCE: Duration = Duration::from_millis(350);
+
+const STORE_WAIT: Duration = Duration::from_secs(2);
 
 /// The function of [`Console::live_while`](crate::Console::live_while).
 pub(crate) struct Liveness(pub(crate) Option<Box<dyn Fn() -> bool + Send + Sync>>);
@@ -45,6 +52,7 @@ struct Shared {
     access: Access,
     liveness: Liveness,
     audit: AuditLog,
+    questions: Questions,
     selections: Selections,
     changes: TaskTracker,
     stop: CancellationToken,
@@ -68,16 +76,35 @@ impl App {
             access,
             liveness,
             audit: AuditLog::default(),
+            questions: Questions::default(),
             selections: Selections::default(),
             changes: TaskTracker::new(),
             stop,
         }));
-        let surveyor = app.clone();
-        app.spawn(Arc::clone(&app.0.surveys).run(app.env().clone(), move || {
+        let (surveyor, reader) = (app.clone(), app.clone());
+        let survey = move || {
             let fleet = surveyor.fleet().map_err(|failure| failure.text);
             async move { fleet?.survey().await.map_err(|error| error.to_string()) }
-        }));
+        };
+        let survey_store = move || reader.clone().survey_store();
+        app.spawn(Arc::clone(&app.0.surveys).run(app.env().clone(), survey, survey_store));
         app
+    }
+
+    /// Before the first connection to the broker, the tenant is unknown, so this finds only an outage.
+    async fn survey_store(self) -> Vec<FleetProblem> {
+        if let Ok(fleet) = self.fleet() {
+            return fleet.survey_store().await;
+        }
+        let Ok(store) = self.store() else { return Vec::new() };
+        let mut problem = FleetProblem::default();
+        (problem.severity, problem.kind) = (Severity::Down, ProblemKind::Store);
+        problem.message = match timeout(STORE_WAIT, store.messages(0, 1)).await {
+            Ok(Ok(_)) => return Vec::new(),
+            Ok(Err(error)) => format!("the store is unavailable: {error}"),
+            Err(_elapsed) => format!("the store did not answer within {STORE_WAIT:?}"),
+        };
+        vec![problem]
     }
 
     pub(crate) async fn first_attempts(&self) {
@@ -130,6 +157,10 @@ impl App {
 
     pub(crate) fn audit(&self) -> &AuditLog {
         &self.0.audit
+    }
+
+    pub(crate) fn questions(&self) -> &Questions {
+        &self.0.questions
     }
 
     pub(crate) fn selections(&self) -> &Selections {

@@ -11,7 +11,10 @@ use axum::{
 };
 use postrider_patterns::operations::{ChangeRecord, ChangedSubjects};
 
-use crate::page::{Failure, Page};
+use crate::{
+    format::link,
+    page::{Failure, Page},
+};
 
 /// A POST request that has passed the checks of the frame.
 #[derive(Clone)]
@@ -28,7 +31,7 @@ pub(crate) struct Change {
 }
 
 /// What a confirmation shows.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Question {
     pub(crate) title: String,
     pub(crate) consequence: String,
@@ -38,8 +41,10 @@ pub(crate) struct Question {
     pub(crate) warnings: Vec<String>,
     /// Labelled texts, such as the conditions of a selection.
     pub(crate) facts: Vec<(&'static str, String)>,
-    /// The first IDs of a selection, with the links to their pages.
-    pub(crate) members: Vec<(String, String)>,
+    /// The first IDs of its target.
+    pub(crate) members: Vec<String>,
+    /// The path of the page that shows one of them by its `id`.
+    pub(crate) member_page: Option<&'static str>,
     pub(crate) unlisted_members: u64,
     /// Labelled JSON.
     pub(crate) bodies: Vec<(&'static str, String)>,
@@ -66,6 +71,19 @@ struct Confirmation<'a> {
 }
 
 impl Confirmation<'_> {
+    /// Leaves out the only one if the title names it.
+    fn members(&self) -> &[String] {
+        match &self.question.members[..] {
+            [only] if self.question.member_page.is_none() && self.question.title.contains(only) => {
+                &[]
+            }
+            all => all,
+        }
+    }
+
+    fn member_link(&self, id: &str) -> Option<String> {
+        self.question.member_page.map(|path| link(path, &[("id", id)]))
+    }
     /// Whether the form passes a field on unseen. The others have controls.
     fn is_hidden(&self, field: &str) -> bool {
         field != "reason" && self.question.option.as_ref().is_none_or(|(name, _)| *name != field)
@@ -94,7 +112,8 @@ impl Change {
         self.fields(name).next().unwrap_or_default()
     }
 
-    /// Fails with a page that asks the question, unless the request comes from that page.
+    /// Fails with a page that asks the question, unless the request comes from that page. A change that destroys something needs
+    /// [`agreed`](crate::questions::agreed) instead.
     pub(crate) fn confirm(
         &self,
         question: impl AsRef<str>,

@@ -13,12 +13,13 @@ use tokio::{net::TcpListener, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
-    access::{self, Access, Token},
+    access::{self, Access},
     app::{App, Liveness},
     backend::Source,
     format::link,
     frame,
     listener::{Limited, Peer},
+    token::Token,
 };
 
 /// How long the start waits for the broker and the store.
@@ -38,6 +39,8 @@ const START_WAIT: Duration = Duration::from_secs(2);
 /// | queues whose dead letters are kept as a summary | 4 |
 /// | part of a dead letter's body that a page shows | 256 KiB |
 /// | size of an edit | 16 MiB, and 127 levels of lists and maps |
+/// | signed-in browsers | 1,000, each until it has been unused for 12 hours |
+/// | open confirmations | 64 |
 /// | connections | 128, for 60 seconds each |
 ///
 /// Tasks and sagas are listed with the newest first. Sagas that are searched by ID, and failing ones, are in the order of their IDs.
@@ -115,22 +118,22 @@ impl Console {
         self
     }
 
-    /// Sets the address to listen on; port 0 selects a free one. Unless it is a loopback address, reading needs the token
-    /// too. The console has no TLS. Default: [`DEFAULT_ADDRESS`](Self::DEFAULT_ADDRESS).
+    /// Sets the address to listen on; port 0 selects a free one. The console has no TLS.
+    /// Default: [`DEFAULT_ADDRESS`](Self::DEFAULT_ADDRESS).
     pub fn bind(mut self, address: impl Into<SocketAddr>) -> Self {
         self.address = address.into();
         self
     }
 
-    /// Sets the token: 16 to 512 printable ASCII characters without spaces. Every page then needs it, also on a loopback
-    /// address. Default: 256 random bits, new at each start.
+    /// Sets the token, which every page needs: 16 to 512 printable ASCII characters without spaces.
+    /// Default: 256 random bits, new at each start. The [link](RunningConsole::link) has them.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.access.token = Some(Token::new(token.into()));
         self
     }
 
-    /// Adds a host name by which browsers reach the console, such as that of a reverse proxy. Every page then needs the
-    /// token, under any name. Default: only `localhost` and IP addresses, which prevents DNS rebinding.
+    /// Adds a host name by which browsers reach the console, such as that of a reverse proxy.
+    /// Default: only `localhost` and IP addresses, which prevents DNS rebinding.
     pub fn allow_host(mut self, name: impl Into<String>) -> Self {
         self.access.hosts.push(name.into());
         self
@@ -148,8 +151,7 @@ impl Console {
         self
     }
 
-    /// Sets the path below which browsers reach the console, such as `/postrider`. Every page then needs a token.
-    /// Default: the root.
+    /// Sets the path below which browsers reach the console, such as `/postrider`. Default: the root.
     pub fn base_path(mut self, path: impl Into<String>) -> Self {
         self.access.base_path = path.into();
         self

@@ -81,6 +81,23 @@ pub(crate) fn time(time: impl Borrow<DateTime<Utc>>) -> String {
     time.borrow().format("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
+/// Words a recorded request like a command: `/sagas/skip?id=a&step=0` is `sagas skip: id a, step 0`. A command stays as it is.
+pub(crate) fn change(what: &str) -> String {
+    let Some(request) = what.strip_prefix('/') else { return what.to_owned() };
+    let (path, query) = request.split_once('?').unwrap_or((request, ""));
+    let mut text = path.replace('/', " ");
+    let is_name = |name: &str| name.bytes().all(|it| it.is_ascii_lowercase() || it == b'_');
+    for (index, piece) in query.split_terminator('&').enumerate() {
+        let separator = if index == 0 { ": " } else { ", " };
+        match piece.split_once('=').filter(|(name, _)| is_name(name)) {
+            Some((name, value)) => text.extend([separator, name, " ", value]),
+            // The values are decoded, so this is a part of one.
+            None => text.extend(["&", piece]),
+        }
+    }
+    text
+}
+
 /// Returns the beginning of a text.
 pub(crate) fn short(text: &str, max_chars: usize) -> String {
     match text.char_indices().nth(max_chars) {

@@ -25,7 +25,7 @@ use postrider_patterns::operations::{ChangeRecord, ChangedSubjects};
 use tokio::time::timeout;
 
 use crate::{
-    access::{Rights, header},
+    access::header,
     app::App,
     assets,
     audit::{self, Client},
@@ -34,10 +34,11 @@ use crate::{
     format::{link, short},
     layout::Visit,
     listener::Peer,
-    location::{SIGN_IN, clean, local, pairs, referrer, value},
+    location::{SIGN_IN, SIGN_OUT, clean, local, pairs, referrer, value},
     operator::Operator,
     page::{Failure, Page},
     pages,
+    sessions::Rights,
 };
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -91,7 +92,6 @@ async fn serve(State(app): State<App>, mut request: Request, next: Next) -> Resp
         path: request.uri().path().to_owned(),
         back: if is_post { referrer(request.headers(), base) } else { clean(request.uri()) },
         is_post,
-        is_confirmed: false,
         rights: Rights::Nothing,
         done: None,
     };
@@ -148,13 +148,19 @@ async fn admit(
         failure
     };
     let is_signing_in = visit.is_post && visit.path == SIGN_IN;
-    let rights = match is_signing_in {
+    let is_signing_out = visit.is_post && visit.path == SIGN_OUT && !app.access().is_mounted;
+    let rights = match is_signing_in || is_signing_out {
         true => app.access().check_sign_in(request.headers()),
         false => app.access().check(request.headers(), request.extensions().get(), visit.is_post),
     };
     let rights = rights.map_err(|failure| refuse(failure, &visit.path))?;
     visit.rights = rights;
 
+    if is_signing_out {
+        let cookie = (rights != Rights::Nothing)
+            .then(|| [(SET_COOKIE, app.access().sign_out(request.headers()))]);
+        return Ok(Reply::Other((cookie, redirect(app, SIGN_IN)).into_response()));
+    }
     if is_signing_in {
         let (parts, body) = request.into_parts();
         let form = pairs(&read_form(body, MAX_SIGN_IN_BYTES).await?);
@@ -169,7 +175,7 @@ async fn admit(
             Rights::ReadOnly => {
                 Failure::forbidden("Nothing was changed, because your access is read-only.")
             }
-            _ => needs_token("Nothing was changed, because changes need the token."),
+            Rights::Nothing => needs_token("Nothing was changed, because you are not signed in."),
         };
         return Err(refuse(failure, &visit.path));
     }
@@ -211,10 +217,8 @@ fn redirect(app: &App, page: &str) -> Response {
 
 /// The redirect takes the token out of the address bar.
 fn sign_in(app: &App, token: &str, headers: &HeaderMap, next: &str) -> Result<Reply, Failure> {
-    if app.access().rights_of(token) == Rights::Nothing {
-        return Err(needs_token("The token is wrong. A generated one is new after each start."));
-    }
-    let cookie = [(SET_COOKIE, app.access().cookie(token, headers))];
+    let wrong = || needs_token("The token is wrong. A generated one is new after each start.");
+    let cookie = [(SET_COOKIE, app.access().sign_in(token, headers).ok_or_else(wrong)?)];
     Ok(Reply::Other((cookie, redirect(app, next)).into_response()))
 }
 
@@ -232,7 +236,7 @@ async fn change(
     let (fields, form) = on_blocking_pool(async { (pairs(&form), form) }).await;
     // After a confirmation, the referrer is the question.
     if let Some(origin) = value(&fields, "confirmed_from") {
-        (visit.back, visit.is_confirmed) = (local(origin), true);
+        visit.back = local(origin);
     }
     let (back, progress) = (visit.back.clone(), Arc::new(OnceLock::new()));
     let record = describe(app, &client, &action, &fields);

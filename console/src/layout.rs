@@ -7,10 +7,10 @@ use axum::{
 };
 
 use crate::{
-    access::Rights,
     app::App,
     assets,
     page::{Failure, Page},
+    sessions::Rights,
 };
 
 struct Section {
@@ -40,8 +40,6 @@ pub(crate) struct Visit {
     /// The page to return to after a failed change or after signing in.
     pub(crate) back: String,
     pub(crate) is_post: bool,
-    /// Whether the previous page in the history of the browser is a confirmation.
-    pub(crate) is_confirmed: bool,
     pub(crate) rights: Rights,
     /// The message of the change that has led here.
     pub(crate) done: Option<String>,
@@ -58,6 +56,7 @@ struct Layout<'a> {
     broker: Option<String>,
     version: u64,
     offers_sign_in: bool,
+    offers_sign_out: bool,
 }
 
 #[derive(Template)]
@@ -107,8 +106,8 @@ impl Visit {
             current: section.map_or("", |section| section.path),
             broker: transport.map(|transport| transport.url().to_owned()),
             version: assets::version(),
-            offers_sign_in: app.access().offers_sign_in()
-                && matches!(self.rights, Rights::Local | Rights::ReadOnly),
+            offers_sign_in: app.access().offers_sign_in() && self.rights == Rights::ReadOnly,
+            offers_sign_out: !app.access().is_mounted && self.rights != Rights::Nothing,
         };
         Ok(app.access().base.add_to_links(layout.render().map_err(Failure::internal)?))
     }

@@ -1,7 +1,7 @@
 //! A web console to observe and repair services that use Postrider.
 //!
-//! The console needs only the broker and the store of the services. It listens on the loopback address, and changes
-//! need a token. `postrider console` serves it from the command line.
+//! The console needs only the broker and the store of the services. It listens on the loopback address, and every page
+//! needs a token. `postrider console` serves it from the command line.
 //!
 //! # Example
 //!
@@ -44,8 +44,11 @@ mod location;
 mod operator;
 mod page;
 mod pages;
+mod questions;
 mod selections;
+mod sessions;
 mod survey;
+mod token;
 
 pub use console::{Console, RunningConsole};
 pub use operator::Operator;

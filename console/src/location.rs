@@ -6,6 +6,7 @@ use percent_encoding::percent_decode_str;
 use crate::{access::header, base_path::BasePath, format::link};
 
 pub(crate) const SIGN_IN: &str = "/sign-in";
+pub(crate) const SIGN_OUT: &str = "/sign-out";
 
 /// Decodes a query or a form.
 pub(crate) fn pairs(text: &str) -> Vec<(String, String)> {
@@ -26,7 +27,7 @@ pub(crate) fn referrer(headers: &HeaderMap, base: &BasePath) -> String {
 
 /// Returns a link within the console, whatever the URL is.
 pub(crate) fn local(url: &str) -> String {
-    let uri = url.parse::<Uri>().ok().filter(|uri| uri.path() != SIGN_IN);
+    let uri = url.parse::<Uri>().ok().filter(|uri| ![SIGN_IN, SIGN_OUT].contains(&uri.path()));
     uri.map_or_else(|| "/".to_owned(), |uri| clean(&uri))
 }
 

@@ -64,6 +64,10 @@ impl Failure {
         Self::new(StatusCode::BAD_REQUEST, "Invalid request", text)
     }
 
+    pub(crate) fn too_late(text: impl fmt::Display) -> Self {
+        Self::new(StatusCode::CONFLICT, "Too late", text)
+    }
+
     pub(crate) fn unavailable(text: impl fmt::Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "Unavailable", text)
     }

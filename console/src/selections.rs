@@ -1,33 +1,31 @@
 //! Repairs of many sagas or tasks. A confirmation applies to those that its question has counted.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use axum::http::StatusCode;
+use postrider_core::sync::lock;
 use postrider_patterns::operations::{
-    RepairOptions, RepairReport, SagaRepair, SagaSelection, TaskRepair, TaskSelection, explain,
+    Proposal, RepairOptions, RepairReport, SagaRepair, SagaSelection, TaskRepair, TaskSelection,
+    explain,
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     app::App,
     change::{Change, Done, Question},
-    format::{count, link, plural},
+    format::{count, plural},
     page::Failure,
+    questions::agreed,
 };
 
-/// Older questions must be asked again.
-const MAX_QUESTIONS: usize = 8;
 /// The IDs that a report names for each reason.
 const EXAMPLES: usize = 3;
-/// The IDs that a question lists.
-const LISTED: usize = 10;
-const FIELD: &str = "selection";
 /// The checkbox that extends a repair of sagas to their children.
 pub(crate) const CHILDREN: &str = "children";
 const PROGRESS_PAGE: &str = "/changes";
@@ -55,13 +53,7 @@ pub(crate) struct Running {
 }
 
 #[derive(Default)]
-pub(crate) struct Selections(Mutex<State>);
-
-#[derive(Default)]
-struct State {
-    questions: VecDeque<(String, Counted)>,
-    running: Vec<Weak<Running>>,
-}
+pub(crate) struct Selections(Mutex<Vec<Weak<Running>>>);
 
 impl Running {
     pub(crate) fn finished(&self) -> u64 {
@@ -70,19 +62,10 @@ impl Running {
 }
 
 impl Selections {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn running(&self) -> Vec<Arc<Running>> {
-        let running = &mut self.state().running;
+        let mut running = lock(&self.0);
         running.retain(|it| it.strong_count() > 0);
         running.iter().filter_map(Weak::upgrade).collect()
-    }
-
-    fn take(&self, id: &str) -> Option<Counted> {
-        let questions = &mut self.state().questions;
-        Some(questions.remove(questions.iter().position(|it| it.0 == id)?)?.1)
     }
 }
 
@@ -99,56 +82,36 @@ impl Counted {
         format!("{}: {}", self.verb, plural(self.total(), noun))
     }
 
-    fn list_members(&mut self) {
-        let (path, ids): (_, Vec<_>) = match &self.work {
-            Work::Sagas(selection, _) => ("/sagas/show", selection.ids().take(LISTED).collect()),
-            Work::Tasks(selection, _) => ("/tasks/show", selection.ids().take(LISTED).collect()),
+    fn propose(mut self) -> (Question, Proposal<Self>) {
+        let (page, listed) = match &self.work {
+            Work::Sagas(selection, _) => ("/sagas/show", Proposal::listing(selection.ids())),
+            Work::Tasks(selection, _) => ("/tasks/show", Proposal::listing(selection.ids())),
         };
-        let member = |id: &&str| ((*id).to_owned(), link(path, &[("id", *id)]));
-        self.question.members = ids.iter().map(member).collect();
-        self.question.unlisted_members = self.total() - ids.len() as u64;
+        self.question.member_page = Some(page);
+        (self.question.clone(), listed.of(self))
     }
 }
 
 /// Asks about the selection that `select` returns for a maximum, and repairs it after the confirmation.
 pub(crate) async fn repair<F: Future<Output = Result<Counted, Failure>>>(
     app: &App,
-    mut change: Change,
+    change: &Change,
     select: impl FnOnce(usize) -> F,
 ) -> Result<Done, Failure> {
-    let rate = change.number("rate")?;
-    if change.is_confirmed() {
-        let gone = "Nothing was changed, because this question was answered already or is too old. Select again.";
-        let counted = app.selections().take(change.field(FIELD));
-        return run(
-            app,
-            &change,
-            counted.ok_or_else(|| Failure::new(StatusCode::CONFLICT, "Too late", gone))?,
-            rate,
-        )
-        .await;
-    }
-    let first = change.number("first")?;
-    let mut counted = select(first.map_or(usize::MAX, |it| it as usize)).await?;
-    if counted.total() == 0 {
-        return Err(Failure::not_found("Nothing was changed, because nothing matches."));
-    }
-    let id = app.env().new_id().to_string();
-    change.fields = change.fields.iter().cloned().chain([(FIELD.to_owned(), id.clone())]).collect();
-    let rate = rate
-        .map(|rate| format!(" At most {} a second are changed.", count(u64::from(rate))))
-        .unwrap_or_default();
-    counted.list_members();
-    let question = &mut counted.question;
-    question.consequence += &format!("{rate} Only those counted here are changed.");
-    question
-        .facts
-        .extend(first.map(|it| ("Only the first", format!("{}, by ID", count(u64::from(it))))));
-    let asked = change.ask(question);
-    let questions = &mut app.selections().state().questions;
-    questions.push_front((id, counted));
-    questions.truncate(MAX_QUESTIONS);
-    Err(asked)
+    let (rate, first) = (change.number("rate")?, change.number("first")?);
+    let propose = async {
+        let mut counted = select(first.map_or(usize::MAX, |it| it as usize)).await?;
+        let rate = rate
+            .map(|rate| format!(" At most {} a second are changed.", count(u64::from(rate))))
+            .unwrap_or_default();
+        let question = &mut counted.question;
+        question.consequence += &format!("{rate} Only those counted here are changed.");
+        question
+            .facts
+            .extend(first.map(|it| ("Only the first", format!("{}, by ID", count(u64::from(it))))));
+        Ok(counted.propose())
+    };
+    run(app, change, agreed(app, change, propose).await?, rate).await
 }
 
 async fn run(
@@ -172,7 +135,7 @@ async fn run(
         stop: app.stop_token(),
         finished: AtomicU64::new(0),
     });
-    app.selections().state().running.push(Arc::downgrade(&running));
+    lock(&app.selections().0).push(Arc::downgrade(&running));
     change.progress.get_or_init(|| PROGRESS_PAGE.to_owned());
     let (mut record, shown) = (change.record.clone(), Arc::clone(&running));
     record.what += &format!(" ({}{scope})", counted.verb);

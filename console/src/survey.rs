@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider_core::{Env, Result};
-use postrider_patterns::operations::Overview;
+use postrider_patterns::operations::{FleetProblem, Overview};
 use tokio::{
     sync::{Notify, watch},
     time::{Instant, timeout},
@@ -26,6 +26,8 @@ pub(crate) struct Survey {
     pub(crate) history: Arc<History>,
     /// Why the last one failed.
     pub(crate) error: Option<String>,
+    /// What the store has shown since then.
+    in_store: Arc<[FleetProblem]>,
     started: Option<Instant>,
 }
 
@@ -55,11 +57,16 @@ impl Surveys {
         self.latest.borrow().clone()
     }
 
-    /// Returns the task, which never ends.
-    pub(crate) fn run<F, S>(self: Arc<Self>, env: Env, mut survey: S) -> impl Future<Output = ()>
+    /// Returns the task, which never ends. `survey_store` follows each survey that fails.
+    pub(crate) fn run<F, G>(
+        self: Arc<Self>,
+        env: Env,
+        mut survey: impl FnMut() -> F,
+        mut survey_store: impl FnMut() -> G,
+    ) -> impl Future<Output = ()>
     where
-        S: FnMut() -> F,
         F: Future<Output = Result<Overview, String>>,
+        G: Future<Output = Vec<FleetProblem>>,
     {
         let mut demand = self.demand.subscribe();
         async move {
@@ -69,7 +76,8 @@ impl Surveys {
                     let started = env.now();
                     let late = |_| Err("The broker did not answer in time.".to_owned());
                     let result = timeout(SURVEY_TIMEOUT, survey()).await.unwrap_or_else(late);
-                    self.latest.send_modify(|latest| latest.update(started, result));
+                    let in_store = if result.is_err() { survey_store().await } else { Vec::new() };
+                    self.latest.send_modify(|latest| latest.update(started, result, in_store));
                     let _ = timeout(INTERVAL, self.hurry.notified()).await;
                     if demand.borrow_and_update().has_changed() {
                         end = env.deadline(LINGER);
@@ -94,8 +102,21 @@ impl Survey {
         Some(format!("This is the state of {}: {error}", format::time(overview.taken_at)))
     }
 
-    fn update(&mut self, started: Instant, result: Result<Overview, String>) {
-        self.started = Some(started);
+    /// Returns only present problems. Those of an earlier survey may have ended.
+    pub(crate) fn problems(&self) -> &[FleetProblem] {
+        match &self.overview {
+            Some(overview) if self.error.is_none() => &overview.problems,
+            _ => &self.in_store,
+        }
+    }
+
+    fn update(
+        &mut self,
+        started: Instant,
+        result: Result<Overview, String>,
+        in_store: Vec<FleetProblem>,
+    ) {
+        (self.started, self.in_store) = (Some(started), in_store.into());
         self.error = result.as_ref().err().cloned();
         if let Ok(overview) = result {
             Arc::make_mut(&mut self.history).add(&overview);
@@ -119,10 +140,11 @@ mod tests {
     async fn surveys_only_while_pages_are_open_however_many() {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let surveys = Arc::new(Surveys::default());
-        tokio::spawn(Arc::clone(&surveys).run(Env::system(), || {
+        let survey = || {
             COUNT.fetch_add(1, Relaxed);
             ready(Ok(Overview::default()))
-        }));
+        };
+        tokio::spawn(Arc::clone(&surveys).run(Env::system(), survey, || ready(Vec::new())));
         sleep(10 * LINGER).await;
         assert_eq!(COUNT.load(Relaxed), 0);
 

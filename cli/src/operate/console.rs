@@ -27,15 +27,15 @@ pub(crate) struct Arguments {
     /// Prefix of the names of queues and exchanges, if the services have one
     #[arg(long, default_value = "", env = "POSTRIDER_PREFIX")]
     prefix: String,
-    /// Address to listen on. On any but a loopback address, reading needs the token too
+    /// Address to listen on
     #[arg(long, value_name = "IP:PORT", default_value_t = Console::DEFAULT_ADDRESS)]
     bind: SocketAddr,
     #[arg(
-        help = "File with a token that every page then needs [default: POSTRIDER_CONSOLE_TOKEN, or else a new one]"
+        help = "File with the token that every page needs [default: POSTRIDER_CONSOLE_TOKEN, or else a new one]"
     )]
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Host name by which browsers reach the console, besides localhost and IP addresses. Every page then needs the token
+    /// Host name by which browsers reach the console, besides localhost and IP addresses
     #[arg(long, value_name = "NAME")]
     allow_host: Vec<String>,
     #[arg(

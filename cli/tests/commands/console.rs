@@ -24,6 +24,11 @@ impl Console {
         Self { process, link }
     }
 
+    /// Returns the header `Authorization` with the token of its link.
+    pub(crate) fn bearer(&self) -> String {
+        format!("Bearer {}", self.link.split_once("?token=").unwrap().1)
+    }
+
     fn log(mut self) -> String {
         self.process.kill().unwrap();
         let mut log = String::new();
@@ -52,8 +57,11 @@ fn prints_a_link_with_a_new_token() {
     let console = Console::start(&["--store", &store]);
     let (url, token) = console.link.split_once("?token=").unwrap();
     assert_eq!(token.len(), 64);
-    assert!(agent().get(&console.link).call().unwrap().headers().contains_key("set-cookie"));
-    let page = agent().get(url).call().unwrap().into_body().read_to_string().unwrap();
+    assert_eq!(agent().get(url).call().unwrap().status(), 401);
+    let signed_in = agent().get(&console.link).call().unwrap();
+    let (cookie, _) = signed_in.headers()["set-cookie"].to_str().unwrap().split_once(';').unwrap();
+    let page = agent().get(url).header("Cookie", cookie).call().unwrap();
+    let page = page.into_body().read_to_string().unwrap();
     assert!(page.contains("Start the console with --broker URL"), "{page}");
 }
 

@@ -6,7 +6,6 @@ use askama::Template;
 use axum::{
     Router,
     extract::State,
-    http::StatusCode,
     routing::{get, post},
 };
 use chrono::{DateTime, Utc};
@@ -52,8 +51,7 @@ async fn list(State(app): State<App>) -> Result<Page, Failure> {
 
 async fn stop(State(app): State<App>, change: Change) -> Result<Done, Failure> {
     let running = app.selections().running().into_iter().find(|it| it.id == change.field("repair"));
-    let running = running
-        .ok_or_else(|| Failure::new(StatusCode::CONFLICT, "Too late", "The repair has ended."))?;
+    let running = running.ok_or_else(|| Failure::too_late("The repair has ended."))?;
     running.stop.cancel();
     Ok(Done::new(format!("Asked this repair to stop. {}", running.title), "/changes"))
 }

@@ -11,11 +11,15 @@ use axum::{
 use futures_util::future::try_join_all;
 use postrider_patterns::{
     event_sourcing::Origin,
+    operations::ProjectionCatalog,
     store::{EventQuery, StoredEvent},
 };
 use serde::Deserialize;
 
-use super::stored::{self, MAX_BODY_CHARS, ROWS, read};
+use super::{
+    rows::rows_link,
+    stored::{self, MAX_BODY_CHARS, ROWS, read},
+};
 use crate::{
     app::App,
     format::{link, short_json},
@@ -44,6 +48,8 @@ struct List {
     /// Of the events of one entity, by their versions.
     origins: BTreeMap<u64, Origin>,
     earlier: Option<String>,
+    /// The views with a row of the entity, with the links to those.
+    rows: Vec<(String, String)>,
 }
 
 impl List {
@@ -67,15 +73,22 @@ pub(super) fn events_link(stream: &str, until: Option<u64>) -> String {
     link("/events", &[("stream", stream), ("until", &until)])
 }
 
-async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
+async fn list(State(app): State<App>, Query(mut search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
+    if search.stream.contains('\0') {
+        return Err(Failure::invalid("No stream has this name."));
+    }
+    // Spaces around it were pasted, unless the ID has them.
+    let trimmed = search.stream.trim().to_owned();
+    if trimmed != search.stream
+        && read(store.events(&EventQuery::stream(&*search.stream, 1))).await?.is_empty()
+    {
+        search.stream = trimmed;
+    }
     let number =
         |event: &StoredEvent| if search.stream.is_empty() { event.position } else { event.version };
     let query = match &*search.stream {
         "" => EventQuery::all(ROWS),
-        stream if stream.contains('\0') => {
-            return Err(Failure::invalid("No stream has this name."));
-        }
         stream => EventQuery::stream(stream, ROWS),
     };
     let (events, before) = if let Some(until) = search.until {
@@ -97,7 +110,12 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
     let origins = read(try_join_all(of_entity.map(|event| Origin::read(&store, event)))).await?;
     let origins = events.iter().zip(origins);
     let origins = origins.filter_map(|(event, origin)| Some((event.version, origin?))).collect();
-    Page::new(title, &List { search, events, origins, earlier })
+    let catalog = read(ProjectionCatalog::read(&store)).await?;
+    let views = catalog
+        .views_of(&search.stream)
+        .filter(|_| !search.stream.is_empty() && !events.is_empty());
+    let rows = views.map(|(view, key)| (view.to_owned(), rows_link(view, key))).collect();
+    Page::new(title, &List { search, events, origins, earlier, rows })
 }
 
 fn data(event: &StoredEvent) -> String {

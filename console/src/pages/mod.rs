@@ -7,6 +7,7 @@ mod outbox;
 mod overview;
 mod parked;
 mod projections;
+mod rows;
 mod sagas;
 mod schedules;
 mod stored;
@@ -25,6 +26,7 @@ pub(crate) fn routes() -> Router<App> {
         .merge(overview::routes())
         .merge(parked::routes())
         .merge(projections::routes())
+        .merge(rows::routes())
         .merge(sagas::routes())
         .merge(schedules::routes())
         .merge(tasks::routes())

@@ -13,6 +13,7 @@ use postrider_core::{Envelope, Error};
 use postrider_patterns::{
     Store,
     dead_letters::DeadMessage,
+    operations::Proposal,
     outbox::{OutboxStatus, UnpublishedMessage},
     store::OutboxMessage,
 };
@@ -21,9 +22,10 @@ use serde::Deserialize;
 use super::stored::{self, ROWS, read};
 use crate::{
     app::App,
-    change::{Change, Done},
+    change::{Change, Done, Question},
     format::plural,
     page::{Failure, Page},
+    questions::agreed,
 };
 
 pub(super) fn routes() -> Router<App> {
@@ -160,10 +162,6 @@ impl Selection {
             None => Err(Failure::invalid("No message is selected.")),
         }
     }
-
-    fn describe(&self) -> String {
-        self.id.map_or("all unpublished messages".to_owned(), |id| format!("message {id}"))
-    }
 }
 
 async fn publish(State(app): State<App>, Query(it): Query<Selection>) -> Result<Done, Failure> {
@@ -178,9 +176,25 @@ async fn discard(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let consequence = "A discarded message is deleted, and is never published.";
-    change.confirm(format!("Discard {}?", it.describe()), consequence, "Discard")?;
     let store = app.store()?;
-    let count = UnpublishedMessage::discard_all(&*store, &it.ids(&*store).await?).await?;
+    let propose = async {
+        let proposal = match it.id {
+            Some(id) => {
+                let found =
+                    Vec::from_iter(UnpublishedMessage::find(&*store, id).await?.map(|_| id));
+                Proposal::listing(&found).of(found)
+            }
+            None if it.all => Proposal::unpublished(&*store).await?,
+            None => return Err(Failure::invalid("No message is selected.")),
+        };
+        let what = plural(proposal.count, "unpublished message");
+        let consequence = "A discarded message is deleted, and is never published. Others stay.";
+        let mut question =
+            Question::new(&format!("Discard {what}?"), consequence, &format!("Discard {what}"));
+        question.member_page = Some("/outbox/show");
+        Ok((question, proposal))
+    };
+    let count =
+        UnpublishedMessage::discard_all(&*store, &agreed(&app, &change, propose).await?).await?;
     Ok(Done::new(format!("Discarded {}.", plural(count, "message")), "/outbox"))
 }

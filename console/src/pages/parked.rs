@@ -1,16 +1,16 @@
 //! The tasks that wait in the store for a limit.
 
-use std::time::Duration;
+use std::{slice, time::Duration};
 
 use askama::Template;
 use axum::{
     Router,
     extract::{Query, State},
-    http::StatusCode,
     routing::{get, post},
 };
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
+    operations::Proposal,
     store::{Backlog, Lane, Tenant},
     work_queue::{ParkedPage, ParkedTasks},
 };
@@ -19,9 +19,10 @@ use serde::Deserialize;
 use super::stored::{ROWS, read, up_to_many};
 use crate::{
     app::App,
-    change::{Change, Done},
-    format::link,
+    change::{Change, Done, Question},
+    format::{link, plural},
     page::{Failure, Page},
+    questions::agreed,
 };
 
 pub(super) fn routes() -> Router<App> {
@@ -87,20 +88,11 @@ async fn drop_one(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let task = format!("parked task {} of {}", it.id, it.describe());
-    change.confirm(
-        format!("Drop {task}?"),
-        "It is deleted for good. A stored task ends as cancelled.",
-        "Drop",
-    )?;
-    if ParkedTasks::new(&app.store()?).remove(&it.lane(), &[&it.id]).await? == 0 {
-        return Err(Failure::new(
-            StatusCode::CONFLICT,
-            "Too late",
-            format!("Task {} is no longer parked.", it.id),
-        ));
+    if drop_tasks(&app, &change, &it, Some(slice::from_ref(&it.id))).await? == 0 {
+        return Err(Failure::too_late(format!("Task {} is no longer parked.", it.id)));
     }
-    Ok(Done::new(format!("Dropped {task}."), queue_link("/tasks/parked", &it.lane(), "after", "")))
+    let message = format!("Dropped parked task {} of {}.", it.id, it.describe());
+    Ok(Done::new(message, queue_link("/tasks/parked", &it.lane(), "after", "")))
 }
 
 async fn drop_all(
@@ -108,15 +100,25 @@ async fn drop_all(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let consequence = "They are deleted for good, and stored ones end as cancelled. The tasks in the broker stay.";
-    change.confirm(
-        format!("Drop all parked tasks of {}?", it.describe()),
-        consequence,
-        "Drop all",
-    )?;
-    let dropped = ParkedTasks::new(&app.store()?).remove_all(&it.lane()).await?;
-    Ok(Done::new(
-        format!("Dropped all parked tasks of {}: {dropped}.", it.describe()),
-        "/tasks/parked",
-    ))
+    let dropped = plural(drop_tasks(&app, &change, &it, None).await?, "parked task");
+    Ok(Done::new(format!("Dropped {dropped} of {}.", it.describe()), "/tasks/parked"))
+}
+
+/// Returns how many of the confirmed tasks were still parked.
+async fn drop_tasks(
+    app: &App,
+    change: &Change,
+    it: &Selection,
+    ids: Option<&[String]>,
+) -> Result<u64, Failure> {
+    let propose = async {
+        let proposal = Proposal::parked(&ParkedTasks::new(&app.store()?), &it.lane(), ids).await?;
+        let button = format!("Drop {}", plural(proposal.count, "parked task"));
+        let consequence = "They are deleted for good, and stored ones end as cancelled. Tasks that are parked later stay, as do those in the broker.";
+        Ok((
+            Question::new(&format!("{button} of {}?", it.describe()), consequence, &button),
+            proposal,
+        ))
+    };
+    Ok(agreed(app, change, propose).await?.remove().await?)
 }

@@ -1,4 +1,4 @@
-//! Projections with their lag, failure and rows.
+//! Projections with their lag and failure, and their repairs.
 
 use askama::Template;
 use axum::{
@@ -10,25 +10,22 @@ use chrono::{DateTime, Utc};
 use postrider_patterns::{
     Projection,
     event_sourcing::{ProjectionFailure, ProjectionStatus},
-    operations::{ProjectionCatalog, ProjectionKind, RowPage, ShownRow},
+    operations::{ProjectionCatalog, ProjectionKind, Proposal},
 };
 use serde::Deserialize;
 
-use super::{
-    events::events_link,
-    stored::{MAX_BODY_CHARS, ROWS, read},
-};
+use super::{events::events_link, rows::rows_link, stored::read};
 use crate::{
     app::App,
-    change::{Change, Done},
-    format::{link, plural, short_json},
+    change::{Change, Done, Question},
+    format::{link, plural},
     page::{Failure, Page},
+    questions::{agreed, agreed_while},
 };
 
 pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/projections", get(list))
-        .route("/projections/rows", get(rows))
         .route("/projections/skip", post(skip))
         .route("/projections/rebuild", post(rebuild))
         .route("/projections/remove", post(remove))
@@ -69,36 +66,6 @@ async fn list(State(app): State<App>) -> Result<Page, Failure> {
     Ok(Page::new("Projections", &List { projections, catalog, now: app.now() })?.live())
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RowSearch {
-    name: String,
-    after: String,
-}
-
-#[derive(Template)]
-#[template(path = "rows.html")]
-struct Rows {
-    page: RowPage,
-}
-
-async fn rows(
-    State(app): State<App>,
-    Query(RowSearch { name, after }): Query<RowSearch>,
-) -> Result<Page, Failure> {
-    let catalog = read(ProjectionCatalog::read(&app.store()?)).await?;
-    let page = read(catalog.rows(&name, &after, ROWS)).await?;
-    Page::new(page.view.clone(), &Rows { page })
-}
-
-fn row_text(row: &ShownRow) -> String {
-    short_json(&serde_json::to_string(&row.row).unwrap_or_default(), MAX_BODY_CHARS)
-}
-
-fn rows_link(name: &str, after: &str) -> String {
-    link("/projections/rows", &[("name", name), ("after", after)])
-}
-
 fn tone(status: &ProjectionStatus) -> &'static str {
     match status {
         ProjectionStatus { replaced_by: Some(_), .. } => "none",
@@ -128,15 +95,20 @@ fn remove_link(name: &str) -> String {
     link("/projections/remove", &[("name", name)])
 }
 
-/// Fails unless a projection has exactly this name.
-async fn kind_of(
+/// Returns the projection with exactly this name, and the number of rows in the view with that name and in `others`.
+async fn find(
     app: &App,
     operation: &'static str,
     name: &str,
-) -> Result<ProjectionKind, Failure> {
+    others: &[String],
+) -> Result<(ProjectionStatus, ProjectionKind, u64), Failure> {
     let catalog = read(ProjectionCatalog::read(&app.store()?)).await?;
-    read(catalog.exactly(operation, name)).await?;
-    Ok(catalog.kind(name))
+    let status = read(catalog.exactly(operation, name)).await?;
+    let mut rows = catalog.count_rows(name).await?;
+    for view in others {
+        rows += catalog.count_rows(view).await?;
+    }
+    Ok((status, catalog.kind(name), rows))
 }
 
 #[derive(Deserialize)]
@@ -153,7 +125,9 @@ async fn skip(
 ) -> Result<Done, Failure> {
     let question = format!("Skip the event at position {position} in projection {name}?");
     let consequence = "The projection continues without it, so its views lack the event. The event stays in the store.";
-    change.confirm(question, consequence, "Skip event")?;
+    let question = Question::new(&question, consequence, "Skip event");
+    let propose = async { Ok((question, Proposal::listing([position]).of(position))) };
+    let position = agreed(&app, &change, propose).await?;
     let event = Projection::skip(&app.store()?, &name, position).await?;
     let message = format!(
         "Skipped the event at position {position} ({}, version {}). Projection {name} continues within 10 seconds.",
@@ -184,30 +158,47 @@ async fn rebuild(
     Form(Target { views, .. }): Form<Target>,
 ) -> Result<Done, Failure> {
     let (views, all) = split_views(&name, &views);
-    let kind = kind_of(&app, "rebuild", &name).await?;
-    let has_only_tables = kind == ProjectionKind::Tables && views.is_empty();
-    let mut consequence = if has_only_tables {
-        String::new()
+    let mut outcome = None;
+    let describe = async {
+        let (status, kind, rows) = find(&app, "rebuild", &name, &views).await?;
+        let has_only_tables = kind == ProjectionKind::Tables && views.is_empty();
+        let mut consequence = if has_only_tables {
+            String::new()
+        } else {
+            format!(
+                "This empties {all}, now with {}. The projection starts again with the first event. ",
+                plural(rows, "row")
+            )
+        };
+        consequence += match kind {
+            ProjectionKind::Rows(_) => "Reads that need it wait until it has caught up.",
+            ProjectionKind::Tables => {
+                "The projection clears its tables. They are incomplete until it has handled all events again."
+            }
+            _ => {
+                "Your own tables and other views are not emptied, and receive each event again. Messages of the handler are sent again."
+            }
+        };
+        let mut question =
+            Question::new(&format!("Rebuild projection {name}?"), &consequence, "Rebuild");
+        if !status.is_running {
+            question.warnings.push(
+                "No process runs this projection, so nothing is rebuilt until one does.".to_owned(),
+            );
+        }
+        outcome = Some((has_only_tables, status.is_running));
+        Ok((question, views.clone()))
+    };
+    agreed_while(&app, &change, &name, describe).await?;
+    let (has_only_tables, is_running) = outcome.unwrap_or_default();
+    let rows = plural(Projection::rebuild(&app.store()?, &name, &views).await?, "row");
+    let when = if is_running { "" } else { " when a process runs it" };
+    let message = if has_only_tables {
+        format!("Projection {name} clears its tables, and starts again with the first event{when}.")
     } else {
         format!(
-            "All rows of these views are deleted, and the projection starts again with the first event: {all}. "
+            "Deleted {rows} of {all}. Projection {name} starts again with the first event{when}."
         )
-    };
-    consequence += match kind {
-        ProjectionKind::Rows(_) => "Reads that need it wait until it has caught up.",
-        ProjectionKind::Tables => {
-            "The projection clears its tables. They are incomplete until it has handled all events again."
-        }
-        _ => {
-            "Your own tables and other views are not emptied, and receive each event again. Messages of the handler are sent again."
-        }
-    };
-    change.confirm(format!("Rebuild projection {name}?"), consequence, "Rebuild")?;
-    let rows = plural(Projection::rebuild(&app.store()?, &name, &views).await?, "row");
-    let message = if has_only_tables {
-        format!("Projection {name} clears its tables, and starts again with the first event.")
-    } else {
-        format!("Deleted {rows} of {all}. Projection {name} starts again with the first event.")
     };
     Ok(Done::new(message, "/projections"))
 }
@@ -217,15 +208,24 @@ async fn remove(
     change: Change,
     Query(Target { name, .. }): Query<Target>,
 ) -> Result<Done, Failure> {
-    let has_tables = kind_of(&app, "remove", &name).await? == ProjectionKind::Tables;
     let tables = "Its tables remain, and erasures no longer reach them. Drop them with SQL.";
-    let consequence = if has_tables {
-        tables.to_owned()
-    } else {
-        format!("All rows of the view {name} are deleted, whatever has written them.")
+    let propose = async {
+        let (_, kind, rows) = find(&app, "remove", &name, &[]).await?;
+        let has_tables = kind == ProjectionKind::Tables;
+        let consequence = if has_tables {
+            tables.to_owned()
+        } else {
+            format!(
+                "This empties the view {name}, now with {}, whatever has written it.",
+                plural(rows, "row")
+            )
+        };
+        let consequence =
+            format!("{consequence} If it runs again, it starts with the first event.");
+        let question = Question::new(&format!("Remove projection {name}?"), &consequence, "Remove");
+        Ok((question, Proposal::listing([&name]).of(has_tables)))
     };
-    let consequence = format!("{consequence} If it runs again, it starts with the first event.");
-    change.confirm(format!("Remove projection {name}?"), consequence, "Remove")?;
+    let has_tables = agreed(&app, &change, propose).await?;
     let rows = plural(Projection::remove(&app.store()?, &name, &[]).await?, "row");
     let message = if has_tables {
         format!("Removed projection {name}. {tables}")

@@ -17,9 +17,10 @@ use serde::Deserialize;
 use super::stored::{ROWS, read};
 use crate::{
     app::App,
-    change::{Change, Done},
+    change::{Change, Done, Question},
     format::link,
     page::{Failure, Page},
+    questions::agreed_while,
 };
 
 pub(super) fn routes() -> Router<App> {
@@ -142,18 +143,23 @@ async fn remove(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let consequence = if it
-        .schedules(&app)?
-        .get(&it.name)
-        .await?
-        .is_some_and(|it| it.is_set_at_run_time)
-    {
-        "It is deleted with its task, and does not run again."
-    } else {
-        "Its last run and its pause are forgotten. If a service defines it again, it starts as a new schedule, without \
-         making up missed ticks."
+    let describe = async {
+        let missing = || Failure::not_found(format!("There is no {}.", it.describe()));
+        let info = it.schedules(&app)?.get(&it.name).await?.ok_or_else(missing)?;
+        let consequence = if info.is_set_at_run_time {
+            "It is deleted with its task, and does not run again."
+        } else {
+            "Its last run and its pause are forgotten. If a service defines it again, it starts as a new schedule, without \
+             making up missed ticks."
+        };
+        let mut question =
+            Question::new(&format!("Remove {}?", it.describe()), consequence, "Remove");
+        let definition = info.definition;
+        question.facts =
+            vec![("When", definition.timing.clone()), ("Runs", definition.action.clone())];
+        Ok((question, definition))
     };
-    change.confirm(format!("Remove {}?", it.describe()), consequence, "Remove")?;
+    agreed_while(&app, &change, &it.name, describe).await?;
     it.schedules(&app)?.remove(&it.name).await?;
     Ok(Done::new(format!("Removed {}.", it.describe()), "/schedules"))
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use postrider_core::Result;
+use postrider_core::{Error, Result};
 use postrider_patterns::{
     Store,
     codec::ReadableBody,
@@ -51,12 +51,20 @@ pub(super) fn given(field: &str) -> Option<String> {
 
 /// Reads a time or an age, unless the field is empty.
 pub(super) fn past(app: &App, field: &str) -> Result<Option<DateTime<Utc>>, Failure> {
-    Ok(given(field).map(|it| past_time(&it, app.now())).transpose()?)
+    given(field)
+        .map(|it| past_time(&it, app.now()).map_err(|error| no_time(&it, &error)))
+        .transpose()
 }
 
 /// Reads a time or a delay, unless the field is empty.
 pub(super) fn future(app: &App, field: &str) -> Result<Option<DateTime<Utc>>, Failure> {
-    Ok(given(field).map(|it| future_time(&it, app.now())).transpose()?)
+    given(field)
+        .map(|it| future_time(&it, app.now()).map_err(|error| no_time(&it, &error)))
+        .transpose()
+}
+
+fn no_time(text: &str, error: &Error) -> Failure {
+    Failure::invalid(format!("“{text}” is no time: {}.", error.message()))
 }
 
 /// Describes the conditions of a selection. A status alone is marked as unfiltered.

@@ -10,14 +10,36 @@ const CHANGE: &str = "POST /services/resume?service=a&part=b";
 const PASSED: u16 = 501;
 
 #[tokio::test]
-async fn the_link_moves_the_token_into_a_cookie() {
+async fn the_link_sets_a_cookie_that_is_not_the_token() {
     let site = Site::start(Console::new()).await;
     assert_eq!(site.console.link(), format!("http://{}/?token={TOKEN}", site.console.address()));
     let reply = site.send(&format!("GET /sagas?id=a%26b&token={TOKEN}"), &[], "").await;
     assert_eq!((reply.status, reply.header("location")), (303, Some("/sagas?id=a%26b")));
-    let cookie = format!("{}; Path=/; HttpOnly; SameSite=Lax", site.cookie());
-    assert_eq!(reply.header("set-cookie"), cookie.strip_prefix("Cookie: "));
+    let cookie = reply.header("set-cookie").unwrap();
+    assert!(cookie.ends_with("; Path=/; HttpOnly; SameSite=Lax") && !cookie.contains(TOKEN));
+    let key = reply.cookie().split_once('=').unwrap().1.to_owned();
+    for (header, status) in [
+        (reply.cookie(), 200),
+        (reply.cookie().replace(&key, TOKEN), 401),
+        (format!("Authorization: Bearer {key}"), 401),
+    ] {
+        assert_eq!(site.send("GET /changes", &[&header], "").await.status, status, "{header}");
+    }
     assert!(!format!("{:?}", site.console).contains(TOKEN));
+}
+
+#[tokio::test]
+async fn signing_out_ends_only_the_session_of_that_browser() {
+    let reader = "a-token-for-reading";
+    let site = Site::start(Console::new().read_token(reader)).await;
+    for token in [TOKEN, reader] {
+        let cookie = site.send(&format!("GET /?token={token}"), &[], "").await.cookie();
+        assert!(site.send("GET /changes", &[&cookie], "").await.body.contains("Sign out"));
+        let reply = site.send("POST /sign-out", &[&cookie, &site.origin()], "").await;
+        assert!(reply.header("set-cookie").unwrap().ends_with("Max-Age=0"), "{reply:?}");
+        assert_eq!(site.send("GET /changes", &[&cookie], "").await.status, 401);
+    }
+    assert_eq!(site.get("/changes").await.status, 200);
 }
 
 #[tokio::test]
@@ -42,7 +64,7 @@ async fn a_wrong_token_gives_no_rights() {
     for token in ["", &TOKEN[..16], &TOKEN.repeat(2), &TOKEN.to_uppercase()] {
         let link = site.send(&format!("GET /?token={token}"), &[], "").await;
         assert_eq!((link.status, link.header("set-cookie")), (401, None), "{token}");
-        let cookie = site.cookie().replace(TOKEN, token);
+        let cookie = format!("Cookie: postrider_{}={token}", site.console.address().port());
         for header in [cookie, format!("Authorization: Bearer {token}")] {
             let reply = site.send(CHANGE, &[&site.origin(), &header], "").await;
             assert_eq!(reply.status, 401, "{header}");
@@ -73,13 +95,10 @@ async fn changes_need_a_post_from_a_page_of_the_console() {
 }
 
 #[tokio::test]
-async fn a_chosen_token_or_an_allowed_host_closes_every_page() {
-    for console in [Console::new().token(TOKEN), Console::new().allow_host("console.example")] {
-        let site = Site::start_as_given(console).await;
-        // A proxy without further settings sends exactly what a local browser does.
-        for request in ["GET /", "HEAD /", "GET /dead-letters/show?queue=a", "GET /changes"] {
-            assert_eq!(site.send(request, &[], "").await.status, 401, "{request}");
-        }
+async fn every_page_needs_a_token_also_on_loopback() {
+    let site = Site::start_as_given(Console::new()).await;
+    for request in ["GET /", "HEAD /", "GET /dead-letters/show?queue=a", "GET /changes"] {
+        assert_eq!(site.send(request, &[], "").await.status, 401, "{request}");
     }
 }
 
@@ -99,12 +118,12 @@ async fn a_proxy_that_replaces_the_host_allows_signing_in_and_reading() {
 }
 
 #[tokio::test]
-async fn only_direct_local_requests_read_without_the_token() {
+async fn refuses_unknown_host_names_and_embedding() {
     let site = Site::start_as_given(Console::new()).await;
-    let cookie = site.cookie().replace(TOKEN, site.console.link().split_once('=').unwrap().1);
+    let cookie = site.cookie();
     for (header, without_token, with_token) in [
-        ("Host: localhost:8000", 200, 200),
-        ("Host: [::1]", 200, 200),
+        ("Host: localhost:8000", 401, 200),
+        ("Host: [::1]", 401, 200),
         ("Host: 192.0.2.1:7678", 401, 200),
         ("X-Forwarded-For: 192.0.2.1", 401, 200),
         ("Host: other.example", 403, 403),
@@ -112,7 +131,7 @@ async fn only_direct_local_requests_read_without_the_token() {
         ("Host: 127.0.0.1.other.example:80", 403, 403),
         ("Host: ", 403, 403),
         ("Sec-Fetch-Site: cross-site\r\nSec-Fetch-Dest: image", 403, 403),
-        ("Sec-Fetch-Site: cross-site\r\nSec-Fetch-Dest: document", 200, 200),
+        ("Sec-Fetch-Site: cross-site\r\nSec-Fetch-Dest: document", 401, 200),
     ] {
         let anonymous = site.send("GET /changes", &[header], "").await;
         let signed_in = site.send("GET /changes", &[header, &cookie], "").await;

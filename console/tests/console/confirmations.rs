@@ -6,7 +6,7 @@ use postrider::{Store, prelude::*, store::InMemoryStore};
 use postrider_console::Console;
 use serde::{Deserialize, Serialize};
 
-use crate::support::{Reply, Site, transport};
+use crate::support::{Site, transport};
 
 #[derive(Serialize, Deserialize, Task)]
 #[task("remind", stored)]
@@ -37,11 +37,6 @@ async fn remind(post: &Postrider, id: &str, text: &str, delay: Option<Duration>)
     let options = delay.into_iter().fold(options, SubmitOptions::with_delay);
     let task = Remind { to: "ann".to_owned(), text: text.to_owned() };
     post.submit_with(&task, options).await.unwrap();
-}
-
-async fn answer(site: &Site, path: &str, question: &Reply, children: &str) -> Reply {
-    let selection = question.field("selection");
-    site.post(path, &[("selection", selection), ("children", children), ("confirmed", "yes")]).await
 }
 
 #[tokio::test]
@@ -88,7 +83,11 @@ async fn shows_and_selects_the_next_run_and_counts_tasks_that_would_run_earlier(
     list.assert_has("in 7 days");
     assert!(list.body.split("<option").nth(1).unwrap().starts_with(r#" value="">"#));
     assert_eq!(site.post("/tasks/repair?status=queued", &[("repair", "")]).await.status, 400);
-    assert_eq!(site.get("/tasks?due_before=later").await.status, 400);
+    for path in ["/tasks?due_before=later", "/sagas?since=later"] {
+        let page = site.get(path).await;
+        page.assert_has("“later” is no time");
+        assert!(page.status == 400 && page.body.contains(r#"value="later""#), "{}", page.body);
+    }
 
     let question = site.post("/tasks/repair?status=queued", &[("repair", "run-now")]).await;
     question.assert_has("Run 2 tasks now? 2 tasks would run earlier than planned");
@@ -103,7 +102,7 @@ async fn shows_and_selects_the_next_run_and_counts_tasks_that_would_run_earlier(
     let path = "/tasks/repair?status=queued&due_before=2h";
     let question = site.post(path, &[("repair", "run-now")]).await;
     question.assert_has("Next run before");
-    answer(&site, path, &question, "").await.assert_has("1 changed");
+    site.answer(path, &[], &question).await.assert_has("1 changed");
     site.get("/tasks?due_after=1d").await.assert_has("next-week");
 }
 
@@ -146,7 +145,7 @@ async fn a_pause_includes_the_children_and_counts_what_goes_on() {
     start_orders(&post, &site, &["a", "b"]).await;
     let path = "/sagas/repair?name=order";
     let question = site.post(path, &[("repair", "cancel")]).await;
-    question.assert_has("Status unfinished Function order IDs a b");
+    question.assert_has("Status unfinished Function order Unfinished 2 children IDs a b");
     question.assert_has("Undo 2 sagas Back");
 
     for (repair, text, tabs) in [
@@ -155,7 +154,7 @@ async fn a_pause_includes_the_children_and_counts_what_goes_on() {
     ] {
         let question = site.post(path, &[("repair", repair)]).await;
         question.assert_has(text);
-        assert_eq!(answer(&site, path, &question, "").await.status, 200);
+        assert_eq!(site.answer(path, &[], &question).await.status, 200);
         site.wait_for("/sagas", tabs).await;
     }
 }
@@ -172,8 +171,19 @@ async fn the_pause_and_the_cancellation_of_one_saga_reach_its_child() {
     site.wait_for("/sagas", "Paused 0").await;
 
     site.post("/sagas/pause?id=a", &[]).await;
-    site.confirm("/sagas/cancel?id=a", &[("ask", "yes"), ("children", "yes")]).await;
+    let question = site.post("/sagas/cancel?id=a", &[]).await;
+    question.assert_has("Paused children: 1. The cancellation ends their pause too");
+    site.answer("/sagas/cancel?id=a", &[], &question).await;
     site.wait_for("/sagas", "Compensated 2").await;
+
+    post.saga("b").start(&Order).await.unwrap();
+    site.wait_for("/tasks", "All 2").await;
+    let child = post.saga_client().unwrap().resolve("b/").await.unwrap();
+    site.post(&format!("/sagas/pause?id={child}"), &[]).await;
+    site.post("/sagas/cancel?id=b", &[]).await.assert_has("They hold up the undo");
+    site.confirm("/sagas/cancel?id=b", &[("children", "yes")]).await;
+    site.wait_for("/sagas", "Compensated 4").await;
+    assert!(!site.get("/sagas/show?id=b/").await.body.contains("/sagas/restart"));
 }
 
 #[tokio::test]
@@ -188,5 +198,38 @@ async fn the_page_of_a_saga_names_its_held_child() {
     let page = site.wait_for("/sagas/show?id=a", "(shipment) is held").await;
     assert!(page.text().contains("<b>no address") && !page.body.contains("<b>"), "{}", page.body);
     site.get("/sagas").await.assert_has("Stuck 1 Held 1 Paused 0");
-    site.post("/sagas/repair?status=all", &[("repair", "retry")]).await.assert_has("Retry 1 saga?");
+    let refusal = site.post("/sagas/repair?status=all", &[("repair", "retry")]).await;
+    refusal.assert_has("nothing matches. The repair cannot change 1 matching saga");
+    let child = site.get("/sagas/show?id=a/").await.body;
+    assert!(child.contains("/sagas/rerun") && !child.contains("/sagas/retry"), "{child}");
+    let tasks = site.wait_for("/tasks?text=+remind&queue=remind+", "no address").await;
+    assert!(tasks.body.contains("text=%20remind&#38;code=NOT_CONFIGURED"), "{}", tasks.body);
+}
+
+#[tokio::test]
+async fn a_selection_takes_whole_words_of_ids_and_a_search_ignores_spaces() {
+    let (post, site) = start().await;
+    let _service = post.service("shop").saga_fn(order).saga_fn(shipment).start().await.unwrap();
+    start_orders(&post, &site, &["order-1", "order-17"]).await;
+    site.get("/sagas?id=+order-1+").await.assert_has("order-17");
+    let question =
+        site.post("/sagas/repair?id=+order-1+&name=order", &[("repair", "cancel")]).await;
+    question.assert_has("Undo 1 saga?");
+}
+
+#[tokio::test]
+async fn an_edit_keeps_digits_and_does_not_overwrite_another() {
+    let (post, site) = start().await;
+    remind(&post, "a", "", Some(HOUR)).await;
+    let (page, path) = (site.get("/tasks/show?id=a").await, "/tasks/replace?id=a");
+    let edit = |payload| [("revision", page.field("revision")), ("payload", payload)];
+    let (first, second) = (edit(r#"{"sum":12345678901234567.89}"#), edit("{}"));
+    let question = site.post(path, &second).await;
+    site.post(path, &first).await.assert_has("12345678901234567.89");
+    site.confirm(path, &first).await;
+
+    for late in [site.answer(path, &second, &question).await, site.post(path, &second).await] {
+        late.assert_has("the task was changed after you had opened it");
+    }
+    site.get("/tasks/show?id=a").await.assert_has("12345678901234567.89");
 }

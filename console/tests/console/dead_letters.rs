@@ -62,16 +62,18 @@ async fn a_group_is_changed_only_as_it_was_confirmed() {
     let page = world.site.wait_for(QUEUE, "order # is <b>empty 3").await;
     assert!(!page.body.contains("<b>"));
     let discard = target(&page, "/discard");
-    world.site.post(&discard, &[]).await.assert_has("Discard 3 dead letters with BUG?");
+    let question = world.site.post(&discard, &[]).await;
+    question.assert_has("Discard 3 dead letters with BUG?");
+    question.assert_has("Error order # is <b>empty IDs id-0 id-1 id-2");
 
     world.add("BUG", [4]).await;
     world.site.wait_for(&target(&page, "again="), "5 dead letters").await;
-    world.site.post(&discard, &[("confirmed", "yes")]).await.assert_has("Discarded 3 dead letters");
+    world.site.answer(&discard, &[], &question).await.assert_has("Discarded 3 dead letters");
     let page = world.site.wait_for(QUEUE, "order 4 is").await;
     page.assert_has("2 dead letters");
 
-    let unknown = target(&page, "/redrive").replace("search=", "search=earlier");
-    world.site.post(&unknown, &[("confirmed", "yes")]).await.assert_has("The queue has changed");
+    let unknown = target(&page, "/redrive").replace("group=", "group=earlier");
+    world.site.post(&unknown, &[]).await.assert_has("The queue has changed");
     world.site.confirm(&target(&page, "/redrive"), &[]).await;
     world.site.wait_for("/changes", "Redrove 1 dead letter").await;
     assert_eq!(world.transport.queue_info("pay").await.unwrap().unwrap().ready, 1);
@@ -90,9 +92,7 @@ async fn a_dead_letter_of_a_later_page_is_shown_and_edited() {
     assert_eq!(page.body.matches("</textarea>").count(), 1);
 
     let edit = target(&page, "/edit");
-    let refused = world.site.post(&edit, &[("body", "{oops")]).await;
-    refused.assert_has("not valid JSON");
-    refused.assert_has("{oops");
+    world.site.post(&edit, &[("body", "{oops")]).await.assert_has("not valid JSON");
     world.site.confirm(&edit, &[("body", "7")]).await.assert_has("Redrove the dead letter id-50");
     let mut tasks = world.transport.consumer("pay", ConsumerOptions::default()).await.unwrap();
     let task = tasks.recv().await.unwrap().unwrap();
@@ -149,11 +149,7 @@ async fn finds_by_text_and_redrives_a_selection_and_the_first_ones() {
     world.site.confirm("/dead-letters/redrive?queue=pay", &[boxes[1], boxes[3]]).await;
     world.site.wait_for(QUEUE, "Redrove 2 dead letters (id-11, id-13)").await;
     assert_eq!(world.ids().await, ["id-8", "id-9", "id-12"]);
-    world
-        .site
-        .post("/dead-letters/discard?queue=pay", &[("confirmed", "yes")])
-        .await
-        .assert_has("Select 1 to 50");
+    world.site.post("/dead-letters/discard?queue=pay", &[]).await.assert_has("Select 1 to 50");
 }
 
 #[tokio::test]
@@ -182,4 +178,16 @@ async fn a_slow_redrive_shows_its_progress_and_can_be_stopped() {
     let sent = world.transport.queue_info("pay").await.unwrap().unwrap().ready;
     page.assert_has(&format!("redriving {sent} of 300"));
     assert_eq!(world.ids().await, (sent..300).map(|it| format!("id-{it}")).collect::<Vec<_>>());
+}
+
+#[tokio::test]
+async fn a_dead_letter_from_a_search_is_named_by_its_id() {
+    let world = World::start().await;
+    world.add("BUG", [7]).await;
+    let found = world.site.wait_for(&format!("{QUEUE}&text=textarea"), "id-7").await;
+    let discard = target(&world.site.get(&target(&found, "/show")).await, "/discard");
+    // The second is without a search, as after a restart of the console.
+    for path in [discard.clone(), discard.replace("&text=textarea", "")] {
+        world.site.post(&path, &[]).await.assert_has("Discard the dead letter id-7?");
+    }
 }

@@ -77,6 +77,14 @@ async fn pages_through_the_rows_of_a_view() {
     open(&post, 7).await;
     let last = site.get("/projections/rows?name=labels.v1&after=149").await;
     last.assert_has("The projection is stopped, with a lag of 1 event. Key Row 150");
+    let entity = site.get("/events?stream=+account/120+").await;
+    assert!(
+        entity.body.contains("/projections/rows?name=labels.v1&#38;key=120"),
+        "{}",
+        entity.body
+    );
+    let found = site.get("/projections/rows?name=labels&key=120+").await.text();
+    assert!(found.ends_with(r#"Key Row 120 {"name":"<b>savings"}"#), "{found}");
     assert_eq!(site.get("/projections/rows?name=label").await.status, 404);
     assert_eq!(site.get("/projections/rows?name=labels&after=%00").await.status, 400);
 }
@@ -96,6 +104,11 @@ async fn removes_a_replaced_version() {
     site.post("/projections/remove?name=labels", &[])
         .await
         .assert_has("use labels.v1 or labels.v2");
+    assert_eq!(list.body.matches("/projections/rebuild").count(), 1);
+    site.post("/projections/rebuild?name=labels.v1", &[]).await.assert_has("has replaced this");
+    let question = site.post("/projections/rebuild?name=labels.v2", &[]).await;
+    question
+        .assert_has("nothing is rebuilt until one does. This empties labels.v2, now with 2 rows");
     let removed = site.confirm("/projections/remove?name=labels.v1", &[]).await;
     removed.assert_has("Removed projection labels.v1, and 1 row.");
     assert!(!site.get("/projections").await.text().contains("labels.v1 stopped"));

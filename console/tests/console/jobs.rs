@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use postrider::{
-    HandlerError, Limit, Postrider, Schedule, Scheduler, Store, SubmitOptions, Task,
+    HandlerError, Limit, Postrider, Schedule, Scheduler, Service, Store, SubmitOptions, Task,
     TaskWithResult, Tasks, Tick, WorkQueue, Worker, store::InMemoryStore,
 };
 use postrider_console::Console;
@@ -53,6 +53,19 @@ async fn runs_pauses_and_removes_a_schedule() {
     site.get("/schedules").await.assert_has("no running instance defines it");
     site.confirm(&to("remove"), &[]).await.assert_has("No schedules");
     site.get("/changes").await.assert_has("Paused schedule <b>&/");
+}
+
+#[tokio::test]
+async fn says_that_a_pause_drops_ticks() {
+    let (store, transport): (Arc<dyn Store>, _) = (Arc::new(InMemoryStore::default()), transport());
+    let site = Site::start(Console::new().store(&store).transport(&transport)).await;
+    let leap = Schedule::cron("leap", "0 2 29 2 *").submit(|_: &Tick| Echo(String::new()));
+    let service = Service::new("shop", &transport).scheduler(Scheduler::new(&store).schedule(leap));
+    let _service = service.start().await.unwrap();
+    let question = site.post("/services/pause?service=shop&part=scheduler", &[]).await;
+    question.assert_has("Their ticks do not wait");
+    site.confirm("/schedules/pause?tenant=%2F&name=leap", &[]).await;
+    site.wait_for("/", "schedule 'leap' is paused, and its ticks are dropped").await;
 }
 
 #[tokio::test]
@@ -131,10 +144,16 @@ async fn lists_and_drops_parked_tasks() {
     assert!(page.text().contains("<b> echo") && !page.body.contains("<b>"), "{}", page.body);
     let drop = "/tasks/parked/drop?tenant=%2F&queue=echo&id=%3Cb%3E";
     site.confirm(drop, &[]).await.assert_has("echo / 2");
-    assert_eq!(site.confirm(drop, &[]).await.status, 409);
-    site.confirm("/tasks/parked/drop-all?tenant=%2F&queue=echo", &[])
-        .await
-        .assert_has("No parked tasks");
+    assert_eq!(site.post(drop, &[]).await.status, 404);
+    let drop_all = "/tasks/parked/drop-all?tenant=%2F&queue=echo";
+    let question = site.post(drop_all, &[]).await;
+    question.assert_has("Drop 2 parked tasks of queue echo?");
+    let late = SubmitOptions::default().with_id("late");
+    queue.submit_with(&Echo(String::new()), late).await.unwrap();
+    site.wait_for("/tasks/parked", "echo / 3").await;
+    let page = site.answer(drop_all, &[], &question).await;
+    page.assert_has("Dropped 2 parked tasks");
+    page.assert_has("echo / 1");
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ mod access;
 mod confirmations;
 mod dead_letters;
 mod entities;
+mod forms;
 mod jobs;
 #[cfg(feature = "axum08")]
 mod mounted;

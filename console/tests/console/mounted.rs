@@ -44,5 +44,5 @@ async fn an_application_mounts_it_under_its_own_sign_in() {
             "{request} {session} {origin}"
         );
     }
-    ask("GET /ops/jobs/changes", "Session: guest", own).await.assert_has("part=b Ann");
+    ask("GET /ops/jobs/changes", "Session: guest", own).await.assert_has("part b Ann");
 }

@@ -6,7 +6,9 @@ use std::sync::{
 };
 
 use postrider::{
-    HandlerError, RunningService, Service, Task, Transport, WorkQueue, Worker, inmemory::InMemory,
+    Changes, HandlerError, RunningService, Service, Task, Transport, WorkQueue, Worker,
+    core::{Address, Envelope, Message},
+    inmemory::InMemory,
 };
 use postrider_console::Console;
 use postrider_patterns::{OutboxRelay, Store, store::InMemoryStore};
@@ -113,7 +115,7 @@ async fn pauses_after_a_confirmation_and_resumes() {
     site.wait_for("/services?name=mail", "1 acked").await;
     let changes = site.get("/changes").await;
     changes.assert_has("done Resumed");
-    changes.assert_has("/services/pause?service=mail&part=worker send_email console (127.0.0.1)");
+    changes.assert_has("services pause: service mail, part worker send_email console (127.0.0.1)");
 }
 
 #[tokio::test]
@@ -124,7 +126,7 @@ async fn forgets_only_a_stopped_service() {
     site.wait_for("/", "No problems").await;
     let refusal = site.confirm("/services/forget?name=mail", &[("confirmed_from", "/map")]).await;
     refusal.assert_has("stop it first");
-    assert!(refusal.body.contains(r#"href="/map">Back"#), "{}", refusal.body);
+    assert!(refusal.body.contains(r#"href="/map" data-back"#), "{}", refusal.body);
     mail.stop().await;
     site.wait_for("/", "No instance in mail").await;
     site.confirm("/services/forget?name=mail", &[]).await.assert_has("Forgot the service mail");
@@ -162,4 +164,22 @@ async fn lists_a_healthy_outbox_only_if_it_is_the_only_part() {
     assert!(page.body.contains("part-relay/outbox"), "{}", page.body);
     assert!(!page.body.contains("part-mail/outbox"), "{}", page.body);
     site.get("/services?name=mail").await.assert_has("outbox consuming");
+}
+
+#[tokio::test]
+async fn lists_the_backlog_of_each_outbox_once() {
+    let transport = transport();
+    let stores = [(); 2].map(|()| Arc::new(InMemoryStore::default()) as Arc<dyn Store>);
+    let mut services = Vec::new();
+    for (name, store) in [("a", &stores[0]), ("b", &stores[0]), ("c", &stores[1])] {
+        let worker = Worker::new("send_email").on(|_: SendEmail, _| async { Ok(()) });
+        let service = Service::new(name, &transport).worker(worker).store(store);
+        services.push(service.start().await.unwrap());
+        let message = Envelope::new(Address::queue(name), Message::new(""));
+        store.commit(Changes::new().publish("", message)).await.unwrap();
+    }
+    let site = Site::start(Console::new().transport(&transport)).await;
+    site.wait_for("/", "Outbox in c 1 message waits").await;
+    site.wait_for("/", "Outbox in a, b 2 messages wait").await.assert_has("Problems 2");
+    site.get("/services?name=b").await.assert_has("2 messages wait");
 }

@@ -51,5 +51,5 @@ async fn a_change_is_logged_with_the_user_and_the_address_of_the_proxy() {
     .await;
     site.get("/changes")
         .await
-        .assert_has("resume?service=a&part=b <b>Jörg (192.0.2.7 via 127.0.0.1)");
+        .assert_has("services resume: service a, part b <b>Jörg (192.0.2.7 via 127.0.0.1)");
 }

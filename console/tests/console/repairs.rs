@@ -35,13 +35,13 @@ async fn a_confirmation_changes_only_what_it_has_counted_and_only_once() {
     let (counted, path) = (delay(&post, "a").await, "/tasks/repair?status=queued");
     let question = site.post(path, &[("repair", "cancel")]).await;
     question.assert_has("1 task?");
-    let selection = question.field("selection");
     let later = delay(&post, "b").await;
 
-    let fields = [("repair", "cancel"), ("selection", selection), ("reason", "<i>spam")];
-    site.confirm(path, &fields).await.assert_has("1 changed");
+    let fields = [("reason", "<i>spam")];
+    assert_eq!(site.answer("/tasks/repair", &fields, &question).await.status, 409);
+    site.answer(path, &fields, &question).await.assert_has("1 changed");
     assert_eq!(post.status(&counted).await.unwrap().status, StoredStatus::Cancelled);
-    assert_eq!(site.confirm(path, &fields).await.status, 409);
+    assert_eq!(site.answer(path, &fields, &question).await.status, 409);
     assert_eq!(post.status(&later).await.unwrap().status, StoredStatus::Queued);
 
     let other = Site::start(Console::new().store(post.store().unwrap())).await;
@@ -60,6 +60,10 @@ async fn changes_a_waiting_task() {
     let (post, site) = start().await;
     let id = delay(&post, "a").await;
     assert_eq!(site.post("/tasks/reschedule?id=a", &[("at", "soon")]).await.status, 400);
+    for path in ["/tasks/reschedule?id=a", "/tasks/repair"] {
+        let fields = [("repair", "reschedule"), ("at", "2001-01-01T00:00:00Z")];
+        site.post(path, &fields).await.assert_has("is in the past");
+    }
     site.post("/tasks/reschedule?id=a", &[("at", "3h")]).await;
     let info = post.status(&id).await.unwrap();
     assert!(info.next_run_at > Some(info.submitted_at + 2 * HOUR), "{info:?}");
@@ -101,9 +105,14 @@ async fn pauses_restarts_and_deletes_a_saga() {
     site.post("/sagas/resume?id=a", &[]).await;
     assert!(!post.saga::<Nap>("a").status().await.unwrap().is_paused());
     site.confirm("/sagas/cancel?id=a", &[]).await;
-    site.wait_for("/sagas/show?id=a", "Restart").await.assert_has("/sagas/pause");
+    site.wait_for("/sagas/show?id=a", "Restart").await.assert_has("Operator sagas pause: id a");
 
     site.confirm("/sagas/restart?id=a", &[]).await.assert_has("a/restart-");
+    let earlier = site.post("/sagas/cancel?id=a", &[]).await;
     site.confirm("/sagas/delete?id=a", &[]).await;
     assert!(post.saga_client().unwrap().status("a").await.unwrap().is_none());
+
+    post.saga("a").start(&Nap).await.unwrap();
+    let refusal = site.answer("/sagas/cancel?id=a", &[], &earlier).await;
+    refusal.assert_has("no longer what the question has shown");
 }

@@ -44,7 +44,11 @@ async fn repairs_sagas() {
     site.wait_for("/sagas/show?id=a", "signal 'approval' waiting").await;
     let signal = format!("/sagas/signal?{a}");
     assert_eq!(site.post(&signal, &[("name", "approval"), ("value", "yes")]).await.status, 400);
-    site.post(&signal, &[("name", "approval"), ("value", "true")]).await.assert_has("Stored");
+    for path in [&signal, &format!("/sagas/answer?{a}&step=1")] {
+        let fields = [("name", "approval"), ("value", "12345678901234567.89")];
+        site.post(path, &fields).await.assert_has("would be rounded");
+    }
+    site.post(&signal, &[("name", "approval "), ("value", "true")]).await.assert_has("Stored");
     let list = site.wait_for("/sagas?status=stuck", "NO: <b>sold").await;
     assert!(list.body.contains(a) && !list.body.contains("<b>"), "{}", list.body);
     site.post(&format!("/sagas/retry?{a}"), &[]).await.assert_has("Stored the retry");
@@ -57,6 +61,7 @@ async fn repairs_sagas() {
     site.wait_for("/sagas/show?id=b", "Undo 0 shop.release stuck").await;
     site.confirm("/sagas/skip?id=b&step=0", &[]).await;
     site.wait_for("/sagas?status=compensated", "cancelled by an operator").await;
+    site.get("/sagas/show?id=b").await.assert_has("Undo 0 shop.release skipped");
     site.get("/sagas?id=c").await.assert_has("No ID begins with");
     assert_eq!(site.get("/sagas/show?id=c").await.status, 404);
     assert_eq!(site.get("/sagas?status=lost").await.status, 400);
@@ -132,11 +137,19 @@ async fn shows_waiting_messages_and_repairs_unpublished_ones() {
     broker.expect_publisher().returning(move |_| Ok(publisher.clone()));
     let relay = OutboxRelay::new(&store).start(&(Arc::new(broker) as _)).await.unwrap();
     site.wait_for("/outbox", "Unpublished 3").await;
+    let question = site.post("/outbox/discard?all=true", &[]).await;
+    question.assert_has("Discard 3 unpublished messages?");
+    let late = Envelope::new(Address::queue("mail"), Message::new("late"));
+    store.commit(Changes::new().publish("d", late)).await.unwrap();
+    site.wait_for("/outbox", "Unpublished 4").await;
     relay.stop(Duration::from_secs(5)).await;
     site.get("/outbox/show?id=2").await.assert_has("too large");
     site.post("/outbox/publish?id=2", &[]).await.assert_has("Waiting 1");
     assert_eq!(site.post("/outbox/publish?id=2", &[]).await.status, 404);
-    site.confirm("/outbox/discard?all=true", &[]).await.assert_has("Discarded 2 messages");
+    let page = site.answer("/outbox/discard?all=true", &[], &question).await;
+    page.assert_has("2 of 3 discarded");
+    assert_eq!(site.post("/outbox/discard?id=1", &[]).await.status, 404);
+    site.get("/outbox/show?id=4").await.assert_has("late");
 }
 
 #[derive(Serialize, Deserialize, postrider::prelude::Saga)]

@@ -20,6 +20,7 @@ pub(crate) fn transport() -> Arc<dyn Transport> {
 
 pub(crate) struct Site {
     pub(crate) console: RunningConsole,
+    cookie: String,
 }
 
 #[derive(Debug)]
@@ -36,11 +37,15 @@ impl Site {
 
     /// Starts it without a chosen token, unless `console` has one.
     pub(crate) async fn start_as_given(console: Console) -> Self {
-        Self { console: console.bind(([127, 0, 0, 1], 0)).start().await.unwrap() }
+        let console = console.bind(([127, 0, 0, 1], 0)).start().await.unwrap();
+        let request = console.link().replace(&format!("http://{}", console.address()), "GET ");
+        let cookie = send(console.address(), &request, &[], "").await.cookie();
+        Self { console, cookie }
     }
 
+    /// The header of a browser that has opened the link.
     pub(crate) fn cookie(&self) -> String {
-        format!("Cookie: postrider_{}={TOKEN}", self.console.address().port())
+        self.cookie.clone()
     }
 
     pub(crate) fn origin(&self) -> String {
@@ -78,9 +83,22 @@ impl Site {
 
     /// Submits a form that must ask for a confirmation, and confirms it.
     pub(crate) async fn confirm(&self, path: &str, fields: &[(&str, &str)]) -> Reply {
-        let question = self.post(path, fields).await;
+        self.answer(path, fields, &self.post(path, fields).await).await
+    }
+
+    /// Confirms the question that a form has led to.
+    pub(crate) async fn answer(
+        &self,
+        path: &str,
+        fields: &[(&str, &str)],
+        question: &Reply,
+    ) -> Reply {
         assert!(question.body.contains(r#"name="confirmed""#), "{}", question.text());
-        self.post(path, &[fields, &[("confirmed", "yes")]].concat()).await
+        let mut fields = [fields, &[("confirmed", "yes")]].concat();
+        if question.body.contains(r#"name="selection""#) {
+            fields.push(("selection", question.field("selection")));
+        }
+        self.post(path, &fields).await
     }
 
     /// Loads a page until it has the text.
@@ -99,6 +117,11 @@ impl Site {
 impl Reply {
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+    }
+
+    /// Returns the header with which a browser sends the cookie back.
+    pub(crate) fn cookie(&self) -> String {
+        format!("Cookie: {}", self.header("set-cookie").unwrap().split(';').next().unwrap())
     }
 
     /// Returns the text of the page without its navigation, with one space for each run of tags and spaces.

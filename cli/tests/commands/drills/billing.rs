@@ -3,6 +3,7 @@
 use std::{
     env,
     fmt::Debug,
+    net::SocketAddr,
     process::{Command, Stdio},
     sync::{
         Arc,
@@ -219,6 +220,17 @@ impl Billing {
         self.with_urls(Command::new(env!("CARGO_BIN_EXE_postrider")))
     }
 
+    /// As [`tool`](Self::tool), with a proxy of its own in front of the broker.
+    pub(crate) async fn tool_behind_proxy(&self) -> (FaultProxy, Command) {
+        let mut parts = self.broker_url.split(['@', '/']);
+        let address: SocketAddr =
+            parts.find_map(|it| it.parse().ok()).expect("an IP address and a port");
+        let (proxy, mut tool) = (FaultProxy::start(address).await.unwrap(), self.tool());
+        let url = self.broker_url.replace(&address.to_string(), &proxy.address().to_string());
+        tool.env("POSTRIDER_BROKER", url);
+        (proxy, tool)
+    }
+
     pub(crate) fn with_urls(&self, mut command: Command) -> Command {
         command.env("POSTRIDER_BROKER", &self.broker_url).env("POSTRIDER_STORE", &self.store_url);
         command.env_remove("POSTRIDER_CONSOLE_TOKEN").stdin(Stdio::null());
@@ -283,6 +295,13 @@ impl Billing {
             };
             accounts.update(id, book).await.unwrap();
         }
+    }
+
+    /// Adds a message that the relay cannot decode.
+    pub(crate) async fn damage_outbox(&self) {
+        let schema = &self.name;
+        administer(&format!("insert into {schema}.outbox (key, data) values ('', 'damaged')"))
+            .await;
     }
 
     pub(crate) fn kill_database(&self) {

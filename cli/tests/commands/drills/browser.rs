@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use crate::drills::{
-    billing::Billing,
     nginx::{HOST, Nginx},
     process::Process,
     wait::{promptly, until, with_all},
@@ -28,9 +27,8 @@ pub(crate) struct Browser {
 
 impl Browser {
     /// Starts the console behind nginx, and signs in with the token that it prints.
-    pub(crate) fn open(billing: &Billing) -> Self {
+    pub(crate) fn open(mut tool: Command) -> Self {
         block_in_place(|| {
-            let mut tool = billing.tool();
             tool.args([
                 "console",
                 "--bind",
@@ -135,6 +133,29 @@ impl Browser {
         let value = "return document.querySelector('textarea').value";
         let text = until(async || with_all(self.script(value), &[old])).await.replace(old, new);
         self.act("//textarea", &[("clear", json!({})), ("value", json!({ "text": text }))]).await;
+    }
+
+    /// Waits until the page's text area is visible, and has this text.
+    pub(crate) async fn has_draft(&self, text: &str) {
+        let value = "const area = document.querySelector('textarea'); return area?.checkVisibility() ? area.value : ''";
+        until(async || with_all(self.script(value), &[text])).await;
+    }
+
+    /// Presses the browser's own button.
+    pub(crate) fn go_back(&self) {
+        block_in_place(|| self.post("/back", &json!({}))).unwrap();
+    }
+
+    /// Waits until the browser has held back a form with this message.
+    pub(crate) async fn refuses_input(&self, text: &str) {
+        let message =
+            "return document.querySelector('main :is(input, textarea):invalid').validationMessage";
+        until(async || with_all(self.script(message), &[text])).await;
+    }
+
+    pub(crate) fn offers(&self, button: &str) -> bool {
+        let visible = "return [...document.querySelectorAll('main button')].filter((it) => it.checkVisibility()).map((it) => it.innerText).join('|')";
+        self.script(visible).split('|').any(|it| it == button)
     }
 
     pub(crate) async fn fill(&self, field: &str, text: &str) {

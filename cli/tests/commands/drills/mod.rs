@@ -7,6 +7,7 @@
 mod billing;
 mod browser;
 mod command_line;
+mod leftovers;
 mod nginx;
 mod orders;
 mod pages;

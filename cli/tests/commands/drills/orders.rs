@@ -55,9 +55,12 @@ pub(crate) async fn start_orders(post: &Postrider) -> RunningService {
 
 /// Submits `review-today` and `review-next-week`.
 pub(crate) async fn delay_reviews(post: &Postrider) {
-    for (id, hours) in [("review-today", 3), ("review-next-week", 168)] {
-        let task = AskForReview { to: "ann@example.org".to_owned(), note: HOSTILE.to_owned() };
-        let options = SubmitOptions::default().with_id(id).with_delay(HOUR * hours);
-        post.submit_with(&task, options).await.unwrap();
-    }
+    delay_review(post, "review-today", 3).await;
+    delay_review(post, "review-next-week", 168).await;
+}
+
+pub(crate) async fn delay_review(post: &Postrider, id: &str, hours: u32) {
+    let task = AskForReview { to: "ann@example.org".to_owned(), note: HOSTILE.to_owned() };
+    let options = SubmitOptions::default().with_id(id).with_delay(HOUR * hours);
+    post.submit_with(&task, options).await.unwrap();
 }

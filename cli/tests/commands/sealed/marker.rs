@@ -102,8 +102,9 @@ fn inspect(url: &str, tasks: &[String]) -> String {
         if visits == MAX_VISITS || !seen.insert(path.clone()) {
             continue;
         }
-        let page =
-            agent().get(format!("{root}{path}")).call().unwrap().into_body().read_to_vec().unwrap();
+        let request =
+            agent().get(format!("{root}{path}")).header("Authorization", console.bearer());
+        let page = request.call().unwrap().into_body().read_to_vec().unwrap();
         let page = String::from_utf8_lossy(&page);
         let links = page.split("href=\"/").skip(1).filter_map(|rest| rest.split_once('"'));
         open.extend(

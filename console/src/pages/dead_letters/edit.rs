@@ -9,22 +9,23 @@ use axum::{
 use postrider_core::ErrorKind;
 use postrider_patterns::{
     DeadLetters,
-    codec::Limits,
     dead_letters::{DeadLetterFilter, DeadMessage, Fingerprint, RedriveOptions},
-    operations::shell_word,
+    operations::{Proposal, shell_word},
 };
 use serde::Deserialize;
 
 use super::{
-    letter::{self, Address, Draft},
-    reader::{Reader, Readers, Selection},
+    letter::{self, Address},
+    reader::{Reader, Readers},
     repair::conclude,
+    target::Selection,
 };
 use crate::{
     app::App,
-    change::{Change, Done},
-    format::short,
+    change::{Change, Done, Question},
+    format::{short, short_json},
     page::Failure,
+    questions::agreed,
 };
 
 #[derive(Deserialize)]
@@ -43,25 +44,50 @@ pub(super) async fn edit(
 ) -> Result<Done, Failure> {
     let (reader, fingerprint) =
         (readers.of(&app, &address.queue, &address.text)?, address.letter.parse()?);
-    // The form is shown again for a short draft, so that a typing error can be corrected.
-    if body.len() > letter::MAX_BODY_BYTES {
-        Limits::default().check_json(&body, 0)?;
-    }
-    let dead = load(&app, &reader, fingerprint).await?;
     let is_merge = merge.is_some();
-    let edited = if is_merge { dead.with_merged_fields(&body) } else { dead.with_json_body(&body) };
-    let edited = match edited {
-        Ok(edited) => edited,
-        Err(error) => {
-            let form = letter::page(&reader.queue, &dead, Some(Draft { text: &body, is_merge }))?;
-            return Err(Failure::from(error).with_page(form));
+    let propose = async {
+        let dead = load(&app, &reader, fingerprint).await?;
+        let edited =
+            if is_merge { dead.with_merged_fields(&body) } else { dead.with_json_body(&body) };
+        let question = ask(&app, &reader.queue, &dead, &edited?).await?;
+        Ok((question, Proposal::listing([dead.id()]).of((dead, body, is_merge))))
+    };
+    let (dead, body, is_merge) = agreed(&app, &change, propose).await?;
+    let selection = Selection {
+        fingerprints: vec![fingerprint],
+        description: describe(&dead),
+        ..Selection::default()
+    };
+    let changed = &change.changed;
+    let redrive = |letters: DeadLetters| async move {
+        let letters = changed.watch(letters);
+        match is_merge {
+            true => letters.redrive_merged(&dead, &body, RedriveOptions::default()).await,
+            false => letters.redrive_edited(&dead, &body, RedriveOptions::default()).await,
         }
     };
-    let original = match DeadLetters::of(&app.transport()?, &reader.queue).declare_originals().await
-    {
+    let report = reader.repair(&app, redrive).await?;
+    let mut done = conclude("Redrove", &selection, &reader, &report)?;
+    if report.original_not_kept.is_some() {
+        done.message += ". Its original is not kept";
+    }
+    Ok(done)
+}
+
+fn describe(dead: &DeadMessage) -> String {
+    format!("the dead letter {} with an edited body", dead.id())
+}
+
+async fn ask(
+    app: &App,
+    queue: &str,
+    dead: &DeadMessage,
+    edited: &DeadMessage,
+) -> Result<Question, Failure> {
+    let original = match DeadLetters::of(&app.transport()?, queue).declare_originals().await {
         Ok(()) => format!(
             "The original is kept. To read it, run: postrider dead-letters show --originals -- {} {}",
-            shell_word(&reader.queue),
+            shell_word(queue),
             shell_word(&dead.id())
         ),
         Err(error) if error.kind() == ErrorKind::Unauthorized => format!(
@@ -71,31 +97,16 @@ pub(super) async fn edit(
         ),
         Err(error) => return Err(error.into()),
     };
-    let dropped = match &dead.dropped_fields(&edited)[..] {
+    let dropped = match &dead.dropped_fields(edited)[..] {
         [] => "The edit drops no field.".to_owned(),
         fields => format!("The edit drops: {}.", short(&fields.join(", "), letter::MAX_BODY_BYTES)),
     };
-    let description = format!("the dead letter {} with an edited body", dead.id());
-    change.confirm(
-        format!("Redrive {description}?"),
-        format!("{dropped} {original}"),
-        "Redrive",
-    )?;
-    let changed = &change.changed;
-    let redrive = |letters: DeadLetters| async move {
-        let letters = changed.watch(letters);
-        match is_merge {
-            true => letters.redrive_merged(&dead, &body, RedriveOptions::default()).await,
-            false => letters.redrive_edited(&dead, &body, RedriveOptions::default()).await,
-        }
-    };
-    let selection = Selection { fingerprints: vec![fingerprint], description, blocks_keys: false };
-    let report = reader.repair(&app, redrive).await?;
-    let mut done = conclude("Redrove", &selection, &reader, &report)?;
-    if report.original_not_kept.is_some() {
-        done.message += ". Its original is not kept";
-    }
-    Ok(done)
+    let title = format!("Redrive {}?", describe(dead));
+    let mut question = Question::new(&title, &format!("{dropped} {original}"), "Redrive");
+    question
+        .bodies
+        .push(("New body", short_json(edited.readable_body().as_str(), letter::MAX_BODY_BYTES)));
+    Ok(question)
 }
 
 async fn load(

@@ -36,28 +36,22 @@ pub(super) struct Address {
 #[derive(Template)]
 #[template(path = "dead_letters/letter.html")]
 struct Letter<'a> {
-    queue: &'a str,
+    reader: &'a Reader,
     dead: &'a DeadMessage,
     cause: Cause,
     facts: Vec<(&'static str, String)>,
     body: ReadableBody,
-    draft: Option<Draft<'a>>,
-}
-
-/// An edit that was refused.
-#[derive(Clone, Copy)]
-pub(super) struct Draft<'a> {
-    pub(super) text: &'a str,
-    pub(super) is_merge: bool,
 }
 
 impl Letter<'_> {
     fn action(&self, path: &str) -> String {
-        link(path, &[("queue", self.queue), ("letter", &self.dead.fingerprint().to_string())])
+        let (Reader { queue, text, .. }, letter) =
+            (self.reader, self.dead.fingerprint().to_string());
+        link(path, &[("queue", queue), ("text", text), ("letter", &letter)])
     }
 
     fn group_link(&self) -> String {
-        link("/dead-letters", &[("queue", self.queue), ("group", &self.cause.id())])
+        link("/dead-letters", &[("queue", &self.reader.queue), ("group", &self.cause.id())])
     }
 
     fn is_cut(&self) -> bool {
@@ -73,25 +67,16 @@ impl Letter<'_> {
         Codec::of(message.content_type.as_deref(), &message.body).is_ok()
     }
 
-    fn is_merge(&self) -> bool {
-        self.draft.map_or(self.is_cut(), |draft| draft.is_merge)
-    }
-
     fn edited_body(&self) -> &str {
-        match (self.draft, &self.body) {
-            (Some(draft), _) => draft.text,
-            (None, _) if self.is_cut() => "",
-            (None, ReadableBody::Hex(_)) => "",
-            (None, body) => body.as_str(),
+        if self.is_cut() || matches!(self.body, ReadableBody::Hex(_)) {
+            ""
+        } else {
+            self.body.as_str()
         }
     }
 }
 
-pub(super) fn page(
-    queue: &str,
-    dead: &DeadMessage,
-    draft: Option<Draft<'_>>,
-) -> Result<Page, Failure> {
+fn page(reader: &Reader, dead: &DeadMessage) -> Result<Page, Failure> {
     let (message, text) = (dead.message(), |text: Option<&str>| text.map(str::to_owned));
     let facts = [
         ("ID", Some(dead.id())),
@@ -106,8 +91,7 @@ pub(super) fn page(
         ("Content type", text(message.content_type.as_deref())),
     ];
     let facts = facts.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
-    let letter =
-        Letter { queue, dead, cause: dead.cause(), facts, body: dead.readable_body(), draft };
+    let letter = Letter { reader, dead, cause: dead.cause(), facts, body: dead.readable_body() };
     Page::new(format!("Dead letter {}", short(&dead.id(), 40)), &letter)
 }
 
@@ -129,7 +113,7 @@ pub(super) async fn show(
 fn known(reader: &Reader, wanted: Fingerprint) -> Option<Result<Page, Failure>> {
     let search = reader.last()?;
     if let Some(dead) = search.index.messages.get(&wanted) {
-        return Some(page(&reader.queue, dead, None));
+        return Some(page(reader, dead));
     }
     (search.wanted == Some(wanted)).then(|| Err(missing(&search, reader)))
 }

@@ -79,14 +79,7 @@ impl Queue<'_> {
     }
 
     fn group_action(&self, path: &str, group: &Group) -> String {
-        link(
-            &self.to(path),
-            &[
-                ("group", &group.id),
-                ("search", &self.search.id),
-                ("shown", &group.count.to_string()),
-            ],
-        )
+        link(&self.to(path), &[("group", &group.id), ("shown", &group.count.to_string())])
     }
 
     fn letter_link(&self, path: &str, letter: &Summary) -> String {

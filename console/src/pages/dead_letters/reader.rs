@@ -1,7 +1,6 @@
 //! Searches queues in the background, and rarely: a search hides the dead letters from other readers.
 
 use std::{
-    collections::VecDeque,
     sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
@@ -27,7 +26,6 @@ use crate::{
 
 /// Of whole queues, and as many for searches with a text.
 const MAX_READERS: usize = 4;
-const MAX_SELECTIONS: usize = 8;
 
 /// How long a page waits for the broker, and then for a search, before it shows what it has.
 const COUNT_WAIT: Duration = Duration::from_millis(100);
@@ -56,7 +54,6 @@ struct State {
     /// The number of dead letters that the running search or repair has read, and the total.
     progress: Option<(u64, u64)>,
     is_searching: bool,
-    selections: VecDeque<(String, Arc<Selection>)>,
 }
 
 /// A finished search.
@@ -69,13 +66,6 @@ pub(super) struct Search {
     pause_ends: Instant,
     /// The number of repairs before it.
     repairs: u64,
-}
-
-/// The dead letters of a group, as an operator was asked to confirm them.
-pub(super) struct Selection {
-    pub(super) fingerprints: Vec<Fingerprint>,
-    pub(super) description: String,
-    pub(super) blocks_keys: bool,
 }
 
 #[derive(Template)]
@@ -227,22 +217,5 @@ impl Reader {
         let letters = DeadLetters::of(&app.transport()?, &self.queue);
         Ok(letters
             .with_progress(move |read, total| lock(&reader.state).progress = Some((read, total))))
-    }
-
-    /// Returns the selection with this key. The first call makes it, so that later searches do not change it.
-    pub(super) fn selection(
-        &self,
-        key: String,
-        select: impl FnOnce(&Search) -> Option<Selection>,
-    ) -> Option<Arc<Selection>> {
-        let last = self.last();
-        let mut state = lock(&self.state);
-        if let Some((_, selection)) = state.selections.iter().find(|(known, _)| *known == key) {
-            return Some(Arc::clone(selection));
-        }
-        let selection = Arc::new(select(last.as_deref()?)?);
-        state.selections.truncate(MAX_SELECTIONS - 1);
-        state.selections.push_front((key, Arc::clone(&selection)));
-        Some(selection)
     }
 }

@@ -13,14 +13,15 @@ use postrider_patterns::{
 };
 
 use super::{
-    reader::{Reader, Readers, Selection},
-    target::Target,
+    reader::{Reader, Readers},
+    target::{Selection, Target},
 };
 use crate::{
     app::App,
     change::{Change, Done},
     format::link,
     page::Failure,
+    questions::agreed,
 };
 
 /// RabbitMQ takes held dead letters back after 30 minutes.
@@ -47,29 +48,31 @@ pub(super) async fn redrive(
     Query(target): Query<Target>,
 ) -> Result<Done, Failure> {
     let reader = readers.of(&app, &target.queue, &target.text)?;
-    let (selection, mut options) = (target.select(&reader, &change)?, RedriveOptions::default());
+    let mut options = RedriveOptions::default();
     options.per_second = change.number("rate")?;
-    if let Some(max) = options
-        .per_second
-        .map(|rate| u64::from(rate) * MAX_REDRIVE_SECONDS)
-        .filter(|max| *max < selection.count())
-    {
-        return Err(Failure::invalid(format!(
-            "A redrive may take 20 minutes. Raise the rate, or redrive the first {max}."
-        )));
-    }
     if target.letter.is_some() {
+        let selection = target.select(&app, &reader, &change).await?;
         let report =
             send(&app, &change, &reader, &selection, &selection.filter(), &options).await?;
         return conclude("Redrove", &selection, &reader, &report);
     }
-    let others = match selection.blocks_keys {
-        true => "So are all other dead letters of the keys that they block, in order.",
-        false => "Dead letters that have arrived since stay.",
+    let propose = async {
+        let selection = target.select(&app, &reader, &change).await?;
+        let max = options.per_second.map(|rate| u64::from(rate) * MAX_REDRIVE_SECONDS);
+        if let Some(max) = max.filter(|max| *max < selection.count()) {
+            return Err(Failure::invalid(format!(
+                "A redrive may take 20 minutes. Raise the rate, or redrive the first {max}."
+            )));
+        }
+        let others = match selection.blocks_keys {
+            true => "So are all other dead letters of the keys that they block, in order.",
+            false => "Dead letters that have arrived since stay.",
+        };
+        let rate = options.per_second.map(|rate| format!(", {rate} a second")).unwrap_or_default();
+        let consequence = format!("They are handled again from {}{rate}. {others}", reader.queue);
+        Ok(selection.propose("Redrive", &consequence))
     };
-    let rate = options.per_second.map(|rate| format!(", {rate} a second")).unwrap_or_default();
-    let consequence = format!("They are handled again from {}{rate}. {others}", reader.queue);
-    change.confirm(format!("Redrive {}?", selection.description), consequence, "Redrive")?;
+    let selection = agreed(&app, &change, propose).await?;
 
     let busy = || {
         Failure::new(
@@ -88,8 +91,7 @@ pub(super) async fn redrive(
             if !stop.is_cancelled() || report.failure.is_some() {
                 return conclude("Redrove", &selection, &reader, &report);
             }
-            let (done, Selection { description, .. }) =
-                (report.done + report.draining, &*selection);
+            let (done, Selection { description, .. }) = (report.done + report.draining, &selection);
             Ok(Done::new(
                 format!("Stopped after redriving {done} of {description} in {}", reader.queue),
                 list_of(&reader),
@@ -143,10 +145,7 @@ pub(super) async fn stop(
 ) -> Result<Done, Failure> {
     let reader = readers.of(&app, &target.queue, "")?;
     let running = reader.activity.redrives().running.upgrade();
-    running
-        .ok_or_else(|| Failure::new(StatusCode::CONFLICT, "Too late", "The redrive has ended."))?
-        .stop
-        .cancel();
+    running.ok_or_else(|| Failure::too_late("The redrive has ended."))?.stop.cancel();
     Ok(Done::new(format!("Asked the redrive in {} to stop", reader.queue), list_of(&reader)))
 }
 
@@ -157,10 +156,11 @@ pub(super) async fn discard(
     Query(target): Query<Target>,
 ) -> Result<Done, Failure> {
     let reader = readers.of(&app, &target.queue, &target.text)?;
-    let selection = target.select(&reader, &change)?;
     let consequence =
         format!("This cannot be undone. Other dead letters of {} stay.", reader.queue);
-    change.confirm(format!("Discard {}?", selection.description), consequence, "Discard")?;
+    let propose =
+        async { Ok(target.select(&app, &reader, &change).await?.propose("Discard", &consequence)) };
+    let selection = agreed(&app, &change, propose).await?;
     let filter = &selection.filter();
     let changed = &change.changed;
     let discard =

@@ -42,8 +42,9 @@ impl Problems {
         let store = app.store().err().filter(|failure| !failure.is_unconfigured());
         let mut rows = Vec::from_iter(survey.error.clone().map(|error| own("Broker", error)));
         rows.extend(store.map(|failure| own("Store", failure.text)));
-        let problems = survey.overview.iter().flat_map(|overview| &overview.problems);
-        let problems = problems.filter(|it| service.is_none() || it.service.as_deref() == service);
+        let is_shown =
+            |it: &&FleetProblem| service.is_none_or(|name| it.services().any(|it| it == name));
+        let problems = survey.problems().iter().filter(is_shown);
         let count = (rows.len() + problems.clone().count()) as u64;
         rows.extend(problems.take(MAX_LISTED).map(Row::new));
         Self { rows, count }
@@ -101,7 +102,10 @@ impl Row {
         Self {
             state: state(Some(problem.severity)),
             title,
-            service: problem.service.clone(),
+            service: problem
+                .service
+                .is_some()
+                .then(|| problem.services().collect::<Vec<_>>().join(", ")),
             part: problem.part.clone(),
             message: format::short(&message, 1_000),
             repair,

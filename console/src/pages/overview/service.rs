@@ -13,9 +13,10 @@ use super::{
 };
 use crate::{
     app::App,
-    change::{Change, Done},
+    change::{Change, Done, Question},
     format::{link, plural},
     page::{Failure, Page},
+    questions::agreed_while,
 };
 
 #[derive(Deserialize)]
@@ -64,12 +65,19 @@ pub(super) async fn pause(
     change: Change,
     Query(Target { service, part }): Query<Target>,
 ) -> Result<Done, Failure> {
-    change.confirm(
-        format!("Pause '{part}' of {service}?"),
-        "All instances finish their current messages, and take no more until you resume the part. \
-         New messages wait.",
-        "Pause",
-    )?;
+    let consequence = match part.split(' ').next() {
+        Some("scheduler") => {
+            "Its schedules stop on all instances until you resume the part. Their ticks do not wait: as after a \
+                              downtime, a schedule makes up only the latest one, unless its definition says otherwise."
+        }
+        Some("projection") => {
+            "It handles no further events until you resume the part, and then catches up. Its rows are outdated meanwhile."
+        }
+        _ => {
+            "All instances finish their current messages, and take no more until you resume the part. New messages wait."
+        }
+    };
+    change.confirm(format!("Pause '{part}' of {service}?"), consequence, "Pause")?;
     let report = app.fleet()?.pause(&service, &part).await?;
     app.survey_again().await;
     Ok(Done::new(describe("Paused", &report), change.back))
@@ -90,11 +98,9 @@ pub(super) async fn forget(
     change: Change,
     Query(Name { name }): Query<Name>,
 ) -> Result<Done, Failure> {
-    change.confirm(
-        format!("Forget {name}?"),
-        "The service leaves the overview until an instance starts, and its pauses end. Its queues and messages remain.",
-        "Forget",
-    )?;
+    let consequence = "The service leaves the overview until an instance starts, and its pauses end. Its queues and messages remain.";
+    let question = Question::new(&format!("Forget {name}?"), consequence, "Forget");
+    agreed_while(&app, &change, &name, async { Ok((question, ())) }).await?;
     app.fleet()?.forget(&name).await?;
     app.survey_again().await;
     Ok(Done::new(format!("Forgot the service {name}."), "/"))

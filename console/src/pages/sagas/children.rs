@@ -34,8 +34,28 @@ pub(super) fn warn_of_tasks(question: &mut Question, attached: &postrider_core::
         .extend(warning.map(|it| format!("{it} To stop the tasks, pause their workers.")));
 }
 
-pub(super) fn offer_cancellation(question: &mut Question) {
+/// `is_paused` is that of a single saga, and `None` for a selection.
+pub(super) fn offer_cancellation(
+    question: &mut Question,
+    attached: &postrider_core::Result<Attached>,
+    is_paused: Option<bool>,
+) {
     question.option = Some((CHILDREN, "Also cancel paused and detached children".to_owned()));
+    let unfinished = attached.iter().map(|it| it.children + it.paused_children);
+    question.facts.extend(unfinished.filter(|it| *it > 0).map(|it| ("Unfinished", children(it))));
+    let paused = match attached {
+        Ok(Attached { paused_children: 0, .. }) => return,
+        Ok(attached) => count(attached.paused_children),
+        Err(error) => format!("unknown ({})", explain(error)),
+    };
+    let effect = match is_paused {
+        Some(true) => "The cancellation ends their pause too, so that they can be undone.",
+        Some(false) => "They hold up the undo until you resume them, unless you cancel them too.",
+        None => {
+            "If their parent is paused, the cancellation ends their pause too. Otherwise they hold up its undo, unless you cancel them too."
+        }
+    };
+    question.warnings.push(format!("Paused children: {paused}. {effect}"));
 }
 
 /// Repeats the cancellation of one saga for its children, if the form asks for that. Returns a sentence about them.

@@ -121,7 +121,7 @@ impl Search {
     fn query(&self, app: &App) -> Result<SagaQuery, Failure> {
         let filter = if self.status.is_empty() { SagaFilter::All } else { self.status.parse()? };
         let mut query =
-            SagaQuery::new(filter, ROWS).with_prefix(&*self.id).with_after(&*self.after);
+            SagaQuery::new(filter, ROWS).with_prefix(self.id.trim()).with_after(&*self.after);
         query.name = given(&self.name);
         query.step = given(&self.step);
         query.error_code = given(&self.code);
@@ -140,6 +140,8 @@ struct List {
     first: String,
     next: Option<String>,
     is_newest_first: bool,
+    /// Whether a filter is wrong, so that nothing was searched.
+    is_refused: bool,
     now: DateTime<Utc>,
 }
 
@@ -161,13 +163,17 @@ async fn first_stuck(client: &SagaClient) -> postrider_core::Result<SagaPage> {
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
     let client = SagaClient::new(&store);
-    let mut query = search.query(&app)?;
-    let filter = query.filter;
-    query.newest_first = search.id.is_empty()
+    let query = search.query(&app);
+    let filter = search.status.parse().unwrap_or(SagaFilter::All);
+    let is_newest_first = search.id.trim().is_empty()
         && filter != SagaFilter::Failing
         && is_newest_first(&*store, &search.after).await?;
-    let (counts, page) =
-        read(async { tokio::try_join!(client.counts_up_to_many(), client.page(&query)) }).await?;
+    let page = async {
+        let Ok(mut query) = query.clone() else { return Ok(SagaPage::default()) };
+        query.newest_first = is_newest_first;
+        client.page(&query).await
+    };
+    let (counts, page) = read(async { tokio::try_join!(client.counts_up_to_many(), page) }).await?;
     let stuck = match counts.stuck {
         0 => Some(SagaPage::default()),
         // The list is useful without these counts.
@@ -211,11 +217,16 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
         sagas: page.sagas,
         first,
         next,
-        is_newest_first: query.newest_first,
+        is_newest_first,
+        is_refused: query.is_err(),
         now: app.now(),
     };
-    // A store without indexes counts all sagas for each refresh.
-    Ok(Page::new("Sagas", &list)?.live_every(Duration::from_secs(5)))
+    let page = Page::new("Sagas", &list)?;
+    match query {
+        // A store without indexes counts all sagas for each refresh.
+        Ok(_) => Ok(page.live_every(Duration::from_secs(5))),
+        Err(failure) => Err(failure.with_page(page)),
+    }
 }
 
 #[derive(Default, Deserialize)]

@@ -7,20 +7,20 @@ use axum::{
 };
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
-    codec::Limits,
-    operations::SagaRepair,
-    saga::{SagaClient, SagaFilter, SagaQuery, SagaStatus, StepId},
+    operations::{SagaRepair, exact_json},
+    saga::{SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId},
 };
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Search, children, saga_link};
+use super::{Search, badge, children, saga_link};
 use crate::{
     app::App,
     change::{Change, Done, Question},
     format,
     page::Failure,
     pages::stored::{MAX_BODY_CHARS, conditions},
+    questions::agreed_while,
     selections::{self, Counted, Work},
 };
 
@@ -76,8 +76,7 @@ impl Fields {
         if self.value.trim().is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_str(Limits::default().check_json(&self.value, 0)?.get())
-            .map_err(Failure::invalid)
+        Ok(exact_json(&self.value)?)
     }
 }
 
@@ -85,6 +84,32 @@ fn stored(command: &str, id: &str) -> Done {
     let message =
         format!("Stored {command} for saga {id}. A running instance of its service continues it.");
     Done::new(message, saga_link("/sagas/show", id))
+}
+
+/// Adds the saga to a question, and returns its state.
+async fn introduce(app: &App, id: &str, question: &mut Question) -> Result<SagaInfo, Failure> {
+    let info = SagaClient::new(&app.store()?).status(id).await?;
+    let info = info.ok_or_else(|| Failure::not_found(format!("There is no saga “{id}”.")))?;
+    question.facts = vec![
+        ("Function", info.name.clone()),
+        ("Status", badge(&info).0),
+        ("Started", format::time(info.started_at)),
+    ];
+    Ok(info)
+}
+
+/// A later saga can have the same ID, and must not be changed.
+async fn confirm(
+    app: &App,
+    change: &Change,
+    id: &str,
+    mut question: Question,
+) -> Result<(), Failure> {
+    let describe = async {
+        let info = introduce(app, id, &mut question).await?;
+        Ok((question, info.started_at))
+    };
+    agreed_while(app, change, id, describe).await
 }
 
 async fn retry(State(app): State<App>, Query(Saga { id }): Query<Saga>) -> Result<Done, Failure> {
@@ -99,14 +124,20 @@ async fn cancel(
     Form(Fields { reason, .. }): Form<Fields>,
 ) -> Result<Done, Failure> {
     let consequence = "Its steps are undone, the latest first. It cannot be continued afterwards.";
-    if !change.is_confirmed() {
+    let client = SagaClient::new(&app.store()?);
+    let describe = async {
         let title = format!("Cancel and undo saga {id}?");
         let mut question = Question::new(&title, consequence, "Undo this saga");
-        children::offer_cancellation(&mut question);
-        return Err(change.ask(&question));
-    }
+        let info = introduce(&app, &id, &mut question).await?;
+        children::offer_cancellation(
+            &mut question,
+            &client.attached(&id).await,
+            Some(info.is_paused()),
+        );
+        Ok((question, info.started_at))
+    };
+    agreed_while(&app, &change, &id, describe).await?;
     let reason = if reason.is_empty() { CANCELLED } else { &reason };
-    let client = SagaClient::new(&app.store()?);
     client.cancel(&id, reason).await?;
     let included =
         children::include(&client, &change, &id, &SagaRepair::Cancel(reason.to_owned())).await?;
@@ -118,11 +149,12 @@ async fn signal(
     Query(Saga { id }): Query<Saga>,
     Form(fields): Form<Fields>,
 ) -> Result<Done, Failure> {
-    if fields.name.is_empty() {
+    let name = fields.name.trim();
+    if name.is_empty() {
         return Err(Failure::invalid("The signal needs a name."));
     }
-    SagaClient::new(&app.store()?).signal(&id, &fields.name, &fields.json()?).await?;
-    Ok(stored(&format!("the signal '{}'", fields.name), &id))
+    SagaClient::new(&app.store()?).signal(&id, name, &fields.json()?).await?;
+    Ok(stored(&format!("the signal '{name}'"), &id))
 }
 
 async fn answer(
@@ -136,7 +168,9 @@ async fn answer(
         "The step is not tried again. The saga continues as if it had returned {}.",
         format::short(&result.to_string(), 200)
     );
-    change.confirm(format!("Answer step {step} of saga {id}?"), consequence, "Answer step")?;
+    let question =
+        Question::new(&format!("Answer step {step} of saga {id}?"), &consequence, "Answer step");
+    confirm(&app, &change, &id, question).await?;
     SagaClient::new(&app.store()?).answer(&id, step, &result).await?;
     Ok(stored(&format!("the result of step {step}"), &id))
 }
@@ -147,11 +181,8 @@ async fn skip(
     Query(Step { id, step }): Query<Step>,
 ) -> Result<Done, Failure> {
     let consequence = "The saga treats the step as undone. Its effect remains, unless you have undone it by hand.";
-    change.confirm(
-        format!("Skip the undo of step {step} of saga {id}?"),
-        consequence,
-        "Skip undo",
-    )?;
+    let title = format!("Skip the undo of step {step} of saga {id}?");
+    confirm(&app, &change, &id, Question::new(&title, consequence, "Skip undo")).await?;
     SagaClient::new(&app.store()?).skip(&id, step).await?;
     Ok(stored(&format!("the skip of step {step}"), &id))
 }
@@ -161,11 +192,8 @@ async fn rerun(
     change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    change.confirm(
-        format!("Submit the failed task of saga {id} again?"),
-        RERUNNING,
-        "Rerun task",
-    )?;
+    let title = format!("Submit the failed task of saga {id} again?");
+    confirm(&app, &change, &id, Question::new(&title, RERUNNING, "Rerun task")).await?;
     SagaClient::new(&app.store()?).rerun(&id).await?;
     Ok(stored("the rerun", &id))
 }
@@ -209,7 +237,8 @@ async fn restart(
     change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    change.confirm(format!("Restart saga {id}?"), RESTARTING, "Restart saga")?;
+    let question = Question::new(&format!("Restart saga {id}?"), RESTARTING, "Restart saga");
+    confirm(&app, &change, &id, question).await?;
     let new = SagaClient::new(&app.store()?).restart(&id).await?;
     Ok(Done::new(format!("Restarted saga {id} as {new}."), saga_link("/sagas/show", &new)))
 }
@@ -219,7 +248,8 @@ async fn delete(
     change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    change.confirm(format!("Delete saga {id}?"), DELETING, "Delete saga")?;
+    let question = Question::new(&format!("Delete saga {id}?"), DELETING, "Delete saga");
+    confirm(&app, &change, &id, question).await?;
     SagaClient::new(&app.store()?).delete(&id).await?;
     Ok(Done::new(format!("Deleted saga {id}."), "/sagas"))
 }
@@ -242,8 +272,7 @@ async fn repair(
     Query(search): Query<Search>,
     Form(fields): Form<Fields>,
 ) -> Result<Done, Failure> {
-    selections::repair(&app, change.clone(), |max| count(&app, &change, &search, &fields, max))
-        .await
+    selections::repair(&app, &change, |max| count(&app, &change, &search, &fields, max)).await
 }
 
 async fn count(
@@ -286,19 +315,29 @@ async fn count(
         _ => return Err(Failure::invalid("Choose what to do with the sagas.")),
     };
     let mut query = search.query(app)?;
+    query.has_whole_words = true;
     if query.filter == SagaFilter::All {
         query.filter = candidates(&repair);
     }
     let all = SagaClient::new(&app.store()?).select(&query).await?;
-    let selection =
-        if repair == SagaRepair::Restart { all.without_children() } else { all }.first(max);
+    let all = if repair == SagaRepair::Restart { all.without_children() } else { all };
+    let selection = all.changeable(&repair).await?.first(max);
     let button = format!("{action} {}", format::plural(selection.ids().len() as u64, "saga"));
     let mut question = Question::new(&format!("{button}?"), consequence, &button);
     question.facts = describe(&query, app.now());
+    if let refusing @ [first, ..] = selection.refusing() {
+        let (others, id, reason) =
+            (format::plural(refusing.len() as u64, "matching saga"), &first.id, &first.reason);
+        question
+            .warnings
+            .push(format!("The repair cannot change {others}, such as {id}: {reason}."));
+    }
     match &repair {
         SagaRepair::Pause => children::warn_of_tasks(&mut question, &selection.attached().await),
 
-        SagaRepair::Cancel(_) => children::offer_cancellation(&mut question),
+        SagaRepair::Cancel(_) => {
+            children::offer_cancellation(&mut question, &selection.attached().await, None)
+        }
         SagaRepair::Answer(result) => {
             let json = format::short_json(&format!("{result:#}"), MAX_BODY_CHARS);
             question.bodies.push(("Result", json));
@@ -325,7 +364,7 @@ fn describe(query: &SagaQuery, now: DateTime<Utc>) -> Vec<(&'static str, String)
         filter => filter.to_string(),
     };
     let texts = [
-        ("ID begins with", Some(query.prefix.as_str()).filter(|it| !it.is_empty())),
+        ("ID begins with the words", Some(query.prefix.as_str()).filter(|it| !it.is_empty())),
         ("Function", query.name.as_deref()),
         ("Step", query.step.as_deref()),
         ("Error code", query.error_code.as_deref()),

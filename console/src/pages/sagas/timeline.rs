@@ -102,6 +102,10 @@ pub(super) fn entries(
             Cause::Started(input) => {
                 entries.push(Entry::new("Started", "none", turn.at).with_value("input", input));
             }
+            Cause::Undone(step) if turn.is_skipped_undo() => {
+                let undo = saga.undo(*step, Some(turn.at));
+                entries.extend(undo.map(|it| Entry { badge: "skipped", tone: "warn", ..it }));
+            }
             Cause::Undone(step) => entries.extend(saga.undo(*step, Some(turn.at))),
             Cause::Stopped(step, is_undone) => {
                 let (badge, tone) = if *is_undone { ("undone", "ok") } else { ("remains", "none") };
@@ -145,7 +149,7 @@ pub(super) fn add_changes(entries: &mut Vec<Entry>, changes: Vec<ChangeRecord>) 
             label: "Operator".to_owned(),
             values,
             error: change.outcome.and_then(Result::err),
-            ..Entry::new(change.what, "none", change.at)
+            ..Entry::new(format::change(&change.what), "none", change.at)
         };
         entries.insert(position.unwrap_or(entries.len()), entry);
     }

@@ -74,7 +74,7 @@ fn next_run(task: &TaskInfo, now: DateTime<Utc>) -> String {
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct Search {
     status: String,
@@ -114,10 +114,10 @@ impl Search {
         )
     }
 
-    /// Returns the list of the tasks that have the status and the error code of this one.
+    /// Narrows the list to the status and the error code of this task.
     fn link_to_code(&self, task: &TaskInfo) -> String {
-        let code = task.latest_error().map_or("", |it| it.code());
-        link("/tasks", &[("status", task.status.as_str()), ("queue", &self.queue), ("code", code)])
+        let code = task.latest_error().map_or("", |it| it.code()).to_owned();
+        Self { code, ..self.clone() }.link(task.status.as_str(), "")
     }
 
     /// A condition that is set stays visible, because it also applies to the other tabs.
@@ -149,12 +149,8 @@ impl Search {
         if !self.status.is_empty() {
             query = query.with_status(self.status.parse()?);
         }
-        if !self.queue.is_empty() {
-            query = query.with_queue(&*self.queue);
-        }
-        if !self.text.trim().is_empty() {
-            query = query.with_text(self.text.trim());
-        }
+        query.queue = given(&self.queue);
+        query.text = given(&self.text);
         if !self.after.is_empty() {
             query = query.with_after(MessageId::from(self.after.clone()));
         }
@@ -225,6 +221,8 @@ struct List {
     tasks: Vec<TaskInfo>,
     next: Option<String>,
     is_newest_first: bool,
+    /// Whether a filter is wrong, so that nothing was searched.
+    is_refused: bool,
     now: DateTime<Utc>,
 }
 
@@ -240,24 +238,34 @@ impl List {
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
-    let (tasks, mut query) = (Tasks::new(&store), search.query(&app)?);
-    query.newest_first = is_newest_first(&*store, &search.after).await?;
-    let page = read(tasks.list(&query)).await?;
+    let tasks = Tasks::new(&store);
+    let query = search.query(&app);
+    let is_newest_first = is_newest_first(&*store, &search.after).await?;
+    let (mut found, mut next) = (Vec::new(), None);
+    if let Ok(mut query) = query.clone() {
+        query.newest_first = is_newest_first;
+        let page = read(tasks.list(&query)).await?;
+        (found, next) = (page.tasks, page.next.map(|id| search.link(&search.status, id.as_str())));
+    }
     // The list is useful without the counts.
     let counts = read(Counts::of(&tasks)).await.unwrap_or_default();
     let mut tabs = vec![counts.tab(None, &search)];
     tabs.extend(StoredStatus::ALL.iter().map(|status| counts.tab(Some(*status), &search)));
-    let next = page.next.map(|id| search.link(&search.status, id.as_str()));
     let list = List {
         search,
         tabs,
-        tasks: page.tasks,
+        tasks: found,
         next,
-        is_newest_first: query.newest_first,
+        is_newest_first,
+        is_refused: query.is_err(),
         now: app.now(),
     };
-    // A filter makes each refresh read many tasks.
-    Ok(Page::new("Tasks", &list)?.live_every(Duration::from_secs(5)))
+    let page = Page::new("Tasks", &list)?;
+    match query {
+        // A filter makes each refresh read many tasks.
+        Ok(_) => Ok(page.live_every(Duration::from_secs(5))),
+        Err(failure) => Err(failure.with_page(page)),
+    }
 }
 
 #[derive(Default, Deserialize)]

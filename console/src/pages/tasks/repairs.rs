@@ -3,32 +3,33 @@
 use axum::{
     Router,
     extract::{Query, State},
-    http::StatusCode,
     routing::post,
 };
 use chrono::{DateTime, Utc};
+use postrider_core::ErrorKind;
 use postrider_patterns::{
     CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, Tasks,
-    codec::Limits,
     message::MessageId,
-    operations::{TaskRepair, future_time},
-    work_queue::TaskQuery,
+    operations::{Proposal, TaskRepair, run_time},
+    work_queue::{PayloadEdit, TaskQuery},
 };
-use serde_json::Value;
 
 use super::{Search, Selection, shown};
 use crate::{
     app::App,
     change::{Change, Done, Question},
-    format::{ago, link, plural, sentence, short, short_json, time},
+    format::{ago, link, plural, sentence, short, time},
     page::Failure,
     pages::stored::{MAX_BODY_CHARS, conditions, read},
+    questions::{agreed, agreed_while},
     selections::{self, Counted, Work},
 };
 
 const CANCELLING: &str = "A waiting task does not run. A running handler is asked to stop, and what it has done remains.";
 const NOT_COMPARED: &str = "The console cannot compare the payloads, because the store does not have all of the old one as JSON. \
     Check that the new one has every field.";
+const OUTDATED: &str = "Nothing was changed, because the task was changed after you had opened it, perhaps by another operator. \
+    Go back, and compare your text with its present payload.";
 
 pub(super) fn routes() -> Router<App> {
     Router::new()
@@ -46,16 +47,31 @@ fn client(app: &App) -> Result<Tasks, Failure> {
     Ok(transport.iter().fold(tasks, Tasks::on).of_all_tenants())
 }
 
+async fn find(app: &App, id: &str) -> Result<TaskInfo, Failure> {
+    let task = read(Tasks::new(&app.store()?).get(&id.to_owned().into())).await?;
+    task.ok_or_else(|| Failure::not_found(format!("There is no task “{id}”.")))
+}
+
 async fn cancel(
     State(app): State<App>,
     change: Change,
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Done, Failure> {
-    change.confirm(format!("Cancel task {id}?"), CANCELLING, "Cancel this task")?;
+    let describe = async {
+        let task = find(&app, &id).await?;
+        let mut question =
+            Question::new(&format!("Cancel task {id}?"), CANCELLING, "Cancel this task");
+        question.facts = vec![
+            ("Type", task.task_type.clone()),
+            ("Status", task.state().to_owned()),
+            ("Payload", task.preview("")),
+        ];
+        Ok((question, task.submitted_at))
+    };
+    agreed_while(&app, &change, &id, describe).await?;
     let message = match Tasks::new(&app.store()?).cancel(&MessageId::from(id.clone())).await? {
         CancelOutcome::TooLate(status) => {
-            let text = format!("Task {id} has ended as {status}.");
-            return Err(Failure::new(StatusCode::CONFLICT, "Too late", text));
+            return Err(Failure::too_late(format!("Task {id} has ended as {status}.")));
         }
         CancelOutcome::Requested => {
             format!("Asked the handler of task {id} to stop. It may still finish.")
@@ -77,7 +93,7 @@ async fn reschedule(
     change: Change,
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let at = future_time(change.field("at"), app.now())?;
+    let at = run_time(change.field("at"), app.now())?;
     conclude(
         &id,
         &format!("runs at {}", time(at)),
@@ -90,27 +106,27 @@ async fn replace(
     change: Change,
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Done, Failure> {
-    let json = Limits::default().check_json(change.field("payload"), 0)?;
-    let payload = serde_json::from_str(json.get()).map_err(Failure::invalid)?;
-    if !change.is_confirmed() {
-        let task = read(Tasks::new(&app.store()?).get(&id.clone().into())).await?;
-        let task = task.ok_or_else(|| Failure::not_found(format!("There is no task “{id}”.")))?;
-        return Err(change.ask(&replacing(&task, &payload)));
+    let propose = async {
+        let (edit, task) = (PayloadEdit::replace(change.field("payload"))?, find(&app, &id).await?);
+        if change.fields("revision").any(|opened| opened != task.revision.to_string()) {
+            return Err(Failure::too_late(OUTDATED));
+        }
+        Ok((replacing(&task, &edit)?, Proposal::listing([&id]).of((task.revision, edit))))
+    };
+    let (revision, edit) = agreed(&app, &change, propose).await?;
+    match client(&app)?.edit(&id.clone().into(), revision, &edit).await {
+        Err(error) if error.kind() == ErrorKind::Mismatch => Err(Failure::too_late(OUTDATED)),
+        outcome => conclude(&id, "has the new payload", outcome?),
     }
-    conclude(
-        &id,
-        "has the new payload",
-        client(&app)?.replace_json(&id.clone().into(), &payload).await?,
-    )
 }
 
-fn replacing(task: &TaskInfo, payload: &Value) -> Question {
+fn replacing(task: &TaskInfo, edit: &PayloadEdit) -> Result<Question, Failure> {
     let mut question = Question::new(
         &format!("Replace the payload of task {}?", task.id),
         "The old payload and any checkpoint are not kept. The task keeps its time.",
         "Replace payload",
     );
-    match task.dropped_fields(payload).as_deref() {
+    match task.dropped_by(edit).as_deref() {
         Some([]) => question.consequence.insert_str(0, "The new payload drops no field. "),
         Some(fields) => question.warnings.push(format!(
             "The new payload drops {}: “{}”. The task fails if its handler needs a dropped field.",
@@ -120,18 +136,14 @@ fn replacing(task: &TaskInfo, payload: &Value) -> Question {
         None => question.warnings.push(NOT_COMPARED.to_owned()),
     }
     question.bodies.extend(task.payload().map(|old| ("Old payload", shown(&old))));
-    question.bodies.push(("New payload", short_json(&format!("{payload:#}"), MAX_BODY_CHARS)));
-    question
+    question.bodies.push(("New payload", shown(&task.edited_payload(edit)?)));
+    Ok(question)
 }
 
 fn conclude(id: &str, effect: &str, outcome: ChangeOutcome) -> Result<Done, Failure> {
     let effect = match outcome {
         ChangeOutcome::TooLate(status) => {
-            return Err(Failure::new(
-                StatusCode::CONFLICT,
-                "Too late",
-                format!("Task {id} is {status}, and was not changed."),
-            ));
+            return Err(Failure::too_late(format!("Task {id} is {status}, and was not changed.")));
         }
         ChangeOutcome::AlreadyDue => "is due already, and waits for a worker or a limit",
         _ => effect,
@@ -144,7 +156,7 @@ async fn repair(
     change: Change,
     Query(search): Query<Search>,
 ) -> Result<Done, Failure> {
-    selections::repair(&app, change.clone(), |max| count(&app, &change, &search, max)).await
+    selections::repair(&app, &change, |max| count(&app, &change, &search, max)).await
 }
 
 async fn count(
@@ -157,7 +169,7 @@ async fn count(
     let (verb, consequence, repair) = match change.field("repair") {
         "run-now" => ("Run now", "Their delays end.".to_owned(), TaskRepair::RunNow),
         "reschedule" => {
-            let at = future_time(change.field("at"), now)?;
+            let at = run_time(change.field("at"), now)?;
             let consequence = format!("They run at {} ({}).", time(at), ago(at, now));
             ("Reschedule", consequence, TaskRepair::Reschedule(at))
         }

@@ -35,7 +35,9 @@ impl SagaInfo {
         restarted_id(&self.id)
     }
 
-    pub(crate) fn awaiting_parent(&self) -> Option<&str> {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaiting_parent(&self) -> Option<&str> {
         self.parent_id().filter(|_| !self.is_detached)
     }
 
