@@ -76,6 +76,7 @@ async fn marks_the_last_state_as_outdated_while_the_broker_is_down() {
     let page = site.wait_for("/", "no connection to the broker").await;
     page.assert_has("as last seen at");
     assert!(!page.text().contains("No problems"));
+    page.assert_has("mail: unknown");
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ pub(super) async fn show(State(app): State<App>) -> Result<Page, Failure> {
         waiting: Chart::new(&history.total, |point| point.backlog),
         dead_letters: Chart::new(&history.total, |point| point.dead_letters),
         services,
-        map: overview.and_then(|overview| Map::new(overview, None)),
+        map: Map::new(survey, None),
     };
     let title = match home.problems.count {
         0 => "Overview".to_owned(),

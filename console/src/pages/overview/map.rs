@@ -12,12 +12,13 @@ use serde::Deserialize;
 
 use super::{
     graph::{self, Cell, Link, NODE_HEIGHT},
-    problems::state,
+    parts::service_state,
 };
 use crate::{
     app::App,
     format::{link, short},
     page::{Failure, Page},
+    survey::Survey,
 };
 
 /// Larger drawings would be unreadable.
@@ -65,7 +66,8 @@ struct Arrow {
 
 impl Map {
     /// Draws all services, or one with its neighbours. Returns `None` without arrows, or with too many.
-    pub(super) fn new(overview: &Overview, selected: Option<&str>) -> Option<Self> {
+    pub(super) fn new(survey: &Survey, selected: Option<&str>) -> Option<Self> {
+        let overview = survey.overview.as_deref()?;
         let groups = groups(overview, selected);
         let ends: BTreeSet<_> = groups.keys().flat_map(|&(from, to, _)| [from, to]).collect();
         if groups.is_empty() || groups.len() > MAX_ARROWS || ends.len() > MAX_NODES {
@@ -89,7 +91,7 @@ impl Map {
             Node {
                 name: end.name().to_owned(),
                 label: end.label(),
-                service: service.map(|it| (map_link(&it.name), state(it.severity))),
+                service: service.map(|it| (map_link(&it.name), service_state(it, survey))),
                 is_selected: selected.map(End::Service) == Some(end),
                 cell,
             }
@@ -223,6 +225,6 @@ pub(super) async fn show(
     let count = edges.len();
     edges.sort_by_key(|edge| edge.from.is_none());
     edges.truncate(MAX_ROWS);
-    let (error, map) = (survey.error.as_deref(), Map::new(overview, selected));
+    let (error, map) = (survey.error.as_deref(), Map::new(&survey, selected));
     Ok(Page::new("Map", &Show { selected, error, map, edges, count })?.live())
 }

@@ -36,10 +36,7 @@ pub(super) struct Part<'a> {
 impl<'a> Service<'a> {
     pub(super) fn new(info: &'a ServiceOverview, all: &'a Overview, survey: &Survey) -> Self {
         let parts = info.parts.iter().map(|part| Part::new(&info.name, part, all, survey));
-        let (state, link) = (
-            if survey.error.is_some() { UNKNOWN } else { state(info.severity) },
-            service_link(&info.name),
-        );
+        let (state, link) = (service_state(info, survey), service_link(&info.name));
         Self { info, state, link, parts: parts.collect() }
     }
 
@@ -98,6 +95,14 @@ impl<'a> Part<'a> {
         };
         counters.map(text).collect::<Vec<_>>().join(", ")
     }
+}
+
+/// Returns the CSS class and the name.
+pub(super) fn service_state(
+    info: &ServiceOverview,
+    survey: &Survey,
+) -> (&'static str, &'static str) {
+    if survey.error.is_some() { UNKNOWN } else { state(info.severity) }
 }
 
 /// The other rows already show what concerns the whole service.

@@ -52,7 +52,7 @@ pub(super) async fn show(
     let show = Show {
         service: Service::new(overview.service(&name).ok_or_else(unknown)?, overview, &survey),
         problems: Problems::new(&app, &survey, Some(&name)),
-        map: Map::new(overview, Some(&name)),
+        map: Map::new(&survey, Some(&name)),
         forget: link("/services/forget", &[("name", &name)]),
         outdated: survey.outdated(),
         now: app.now(),
