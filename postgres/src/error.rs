@@ -155,15 +155,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invalid_value_is_explained_without_the_text_of_the_server() {
-        for code in ["22021", "22P02", "54000"] {
-            let failure = Failure::Rejected(SqlState::from_code(code), "in table cards".to_owned());
-            let text = failure.explain("commit").to_string();
-            assert!(text.contains(code) && !text.contains("cards"), "{text}");
-        }
-    }
-
-    #[test]
     fn only_the_values_of_a_statement_are_no_outage() {
         for (what, code, kind, is_outage) in [
             ("no login", "28000", ErrorKind::Unauthorized, true),

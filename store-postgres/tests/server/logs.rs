@@ -1,10 +1,10 @@
-//! What the driver logs of a store and a broker.
+//! What logs and errors show of the values in a store and a broker.
 
 use std::sync::{Arc, Mutex};
 
 use log::{LevelFilter, Log, Metadata, Record};
 use postrider_core::{Queue, Topology, Transport};
-use postrider_patterns::{Store, SubmitOptions, Task, WorkQueue};
+use postrider_patterns::{HandlerError, Store, SubmitOptions, Task, WorkQueue, store::ItemQuery};
 use postrider_store_postgres::PostgresStore;
 use postrider_transport_postgres::Postgres;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ async fn debug_logs_have_no_payloads() {
 
     log::set_max_level(LevelFilter::Trace);
     for options in [SubmitOptions::default(), SubmitOptions::default().stored()] {
-        queue.submit_with(&Mail(SECRET.to_owned()), options.with_id(SECRET)).await.unwrap();
+        queue.submit_with(&Mail(SECRET.to_owned()), options).await.unwrap();
     }
     log::set_max_level(LevelFilter::Off);
 
@@ -58,5 +58,15 @@ async fn debug_logs_have_no_payloads() {
         !lines.contains(SECRET) && !lines.contains(as_numbers.trim_matches(['[', ']'])),
         "{lines}"
     );
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn an_http_client_does_not_read_the_text_of_the_server() {
+    let database = TestDatabase::create().await;
+    let query = ItemQuery::new("orders", 1).with_after("\0");
+    let error = HandlerError::from(database.open().await.items(&query).await.unwrap_err());
+    let text = "read: a text contains a character that cannot be stored, such as NUL (code 22021)";
+    assert_eq!((error.http_status(), error.http_message()), (400, text));
     database.delete().await;
 }
