@@ -2,7 +2,7 @@
 "use strict";
 
 const browser = `AbortSignal DOMParser Node URL addEventListener document fetch getSelection history localStorage location
-  matchMedia setTimeout`;
+  matchMedia performance sessionStorage setTimeout`;
 
 module.exports = [
   require("@eslint/js").configs.recommended,
