@@ -37,7 +37,8 @@ async fn give(saga: Saga, item: String) -> Result<(), HandlerError> {
     let start = async |post: &Postrider| post.start_saga("give", ID, &"tea").await.unwrap();
     Scene::new(1, |it| it.saga("give", give).saga("present", add_present).saga_fn(cart))
         .run(start, async |post, ending| {
-            let cart = post.saga::<Cart>("cart-7");
+            let _carts = post.service("carts").saga_fn(cart).start().await.unwrap();
+ let cart = post.saga::<Cart>("cart-7");
             cart.signal(&CheckOut).await.unwrap();
             ending.is(cart.result().await.unwrap().len(), 1, 0);
         })

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::{bench::ID, random::Random, services::Services};
-use crate::{
-    ErrorClass,
-    saga::{Action, Cause, Execution, JournalEntry, Progress, SagaFunction, StepId, StepStatus},
+use crate::saga::{
+    Action, Cause, Execution, JournalEntry, Progress, SagaFunction, StepId, StepStatus,
 };
 
 /// The maximum number of prefixes of a journal that are replayed.
@@ -40,7 +39,7 @@ pub(super) fn effects_match(services: &Services, journal: &[JournalEntry]) {
     for entry in journal {
         let step = match &entry.cause {
             Cause::Undone(step) => step,
-            Cause::Replied(step, Err(error)) if error.class() == ErrorClass::Rejected => step,
+            Cause::Replied(step, Err(error)) if error.rules_out_effects() => step,
             _ => continue,
         };
         assert!(settled.insert(step), "a rejected or undone step was undone");
