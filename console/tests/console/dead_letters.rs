@@ -134,9 +134,9 @@ async fn an_edit_names_dropped_fields_merges_and_keeps_the_original() {
 #[tokio::test]
 async fn finds_by_text_and_redrives_a_selection_and_the_first_ones() {
     let world = World::start().await;
-    world.add("BUG", 8..14).await;
-    let found =
-        world.site.wait_for(&format!("{QUEUE}&text=TEXTAREA%3E1"), "4 of 6 dead letters").await;
+    world.add("OLD", 8..10).await;
+    world.add("BUG", 10..14).await;
+    let found = world.site.wait_for(&format!("{QUEUE}&text=bug"), "4 of 6 dead letters").await;
     found.assert_has(r#"id-10 "</textarea>10""#);
     let boxes: Vec<_> = found
         .body

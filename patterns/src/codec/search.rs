@@ -32,7 +32,7 @@ pub(crate) fn text_of(content_type: Option<&str>, body: &[u8]) -> String {
     }
 }
 
-/// Returns about where `text` has `wanted`, in any case. A number matches only a whole number, so `500` does not find `5000`.
+/// Returns about where `text` has `wanted`, in any case. A number must match completely, so `500` does not find `5000`.
 pub(crate) fn find(text: &str, wanted: &str) -> Option<usize> {
     let (text, wanted) = (text.to_lowercase(), wanted.to_lowercase());
     let find = |wanted: &str| {
@@ -54,6 +54,10 @@ fn splits_number(before: &str, found: &str, after: &str) -> bool {
         let mut word = chars.take_while(char::is_ascii_alphanumeric).peekable();
         word.peek().is_some() && word.all(|it| it.is_ascii_digit())
     }
+    /// Whether the characters go on with a decimal point and digits.
+    fn has_point(mut chars: impl Iterator<Item = char>) -> bool {
+        chars.next() == Some('.') && is_number(chars)
+    }
     let is_numeric = |it: char| it.is_ascii_digit() || matches!(it, '-' | '.');
     let is_value = found.ends_with(|it: char| it.is_ascii_digit())
         && found.trim_end_matches(is_numeric).trim_end().ends_with("\":");
@@ -62,6 +66,10 @@ fn splits_number(before: &str, found: &str, after: &str) -> bool {
         && after.chars().next().is_none_or(|it| it.is_ascii_digit() || matches!(it, '.' | 'e')))
         || (is_number(found.chars().rev()) && is_number(after.chars()))
         || (is_number(found.chars()) && is_number(before.chars().rev()))
+        || (found.chars().all(is_numeric)
+            && (has_point(after.chars())
+                || has_point(before.chars().rev())
+                || before.ends_with(":-")))
 }
 
 /// Returns one line of the [text](text_of) of a body: around `wanted`, or else the beginning of its payload.
@@ -84,7 +92,7 @@ mod tests {
     use crate::Codec;
 
     #[test]
-    fn a_number_matches_only_a_whole_number() {
+    fn a_number_must_match_completely() {
         for (wanted, found, others) in [
             (
                 r#""cents":500"#,
@@ -92,7 +100,7 @@ mod tests {
                 r#"{"cents":5000} {"cents":500.5} {"cents":500e3} {"cents":500"#,
             ),
             (r#""cents": 2.5"#, r#"{"cents":2.5,"a":1}"#, r#"{"cents":2.55}"#),
-            ("500", "it costs 500.", "5000 1500"),
+            ("500", "it costs 500.", r#"5000 1500 500.75 0.500 {"a":-500}"#),
             ("order-1", "order-1/7", "order-17"),
             ("order=2", "order=2", "order=21"),
             ("019", "0198c5a2-7f00", "0198-7f00"),

@@ -111,7 +111,7 @@ impl DeadMessage {
     }
 
     /// Whether an ID, the type, the key, a header (as `name=value`) or the body (as JSON) has this text, in any case. A number
-    /// matches only a whole number.
+    /// must match completely.
     #[must_use]
     pub fn contains(&self, text: &str) -> bool {
         let Message { correlation_id, causation_id, message_type, key, .. } = self.message();

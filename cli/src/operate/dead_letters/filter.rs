@@ -17,7 +17,7 @@ pub(super) struct Filter {
     /// Only those of this group, as `groups` prints it
     #[arg(long, value_parser = parse_group)]
     group: Option<String>,
-    /// Only those with this text in an ID, a header or the body, in any case. A number matches only a whole number
+    /// Only those with this text in an ID, a header or the body, in any case. A number must match completely
     #[arg(long, value_name = "TEXT", allow_negative_numbers = true, value_parser = NonEmptyStringValueParser::new())]
     pub(super) containing: Option<String>,
     /// Only those that have failed since this time, or within an age such as 2h

@@ -13,7 +13,7 @@ pub(super) struct Conditions {
     /// Name of the queue, with its prefix
     #[arg(long)]
     queue: Option<String>,
-    /// Only those with this text in their ID, error, headers or the first KiB of their body. A number matches only a whole number
+    /// Only those with this text in their ID, error, headers or the first KiB of their body. A number must match completely
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     containing: Option<String>,
     /// Type of the tasks

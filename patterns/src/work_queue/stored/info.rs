@@ -218,7 +218,7 @@ pub struct TaskQuery {
     /// The status. Default: any.
     pub status: Option<StoredStatus>,
     /// A text in the ID, the type, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
-    /// (as `name=value`), in any case. A number matches only a whole number. Default: any.
+    /// (as `name=value`), in any case. A number must match completely. Default: any.
     pub text: Option<String>,
     /// The [type](crate::Task::TYPE). Default: any.
     pub task_type: Option<String>,
