@@ -65,8 +65,8 @@ pub(crate) async fn run(Arguments { broker, json, command }: Arguments) -> Resul
             let propose = async || {
                 let waiting = unhandled.count().await?;
                 let question = format!(
-                    "drop: {waiting} messages of '{queue}' wait for a handler. They are deleted for good, with the few that \
-                     are visiting an instance"
+                    "drop: {waiting} messages of '{queue}' wait for a handler. They are deleted for good, with any that \
+                     an instance is just examining"
                 );
                 Ok((question, Proposal::listing([queue]).of(waiting)))
             };

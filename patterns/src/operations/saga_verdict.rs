@@ -27,7 +27,8 @@ impl SagaClient {
             Verdict::Applies | Verdict::Needless => None,
         })
     }
-    /// What this cannot predict applies, and the repair then decides.
+
+    /// In doubt, this returns `Applies`, and the repair itself decides.
     pub(super) async fn verdict(
         &self,
         query: &SagaQuery,
@@ -76,9 +77,15 @@ impl SagaClient {
         };
         let progress: Progress = self.history(saga_id).await?.iter().collect();
         Ok(match (judge(command, Some(&info), &progress), command) {
-            // A cancellation also ends a pause.
-            (Ruling::Needless(_), Command::Cancel) if info.is_paused() => Verdict::Applies,
-            (Ruling::Needless(_), Command::Cancel) => Verdict::Needless,
+            // A cancellation also ends a pause, including those of the children.
+            (Ruling::Needless(_), Command::Cancel) => {
+                match info.is_paused()
+                    || self.troubled_children(&info).await?.iter().any(SagaInfo::is_paused)
+                {
+                    true => Verdict::Applies,
+                    false => Verdict::Needless,
+                }
+            }
             (Ruling::Needless(reason) | Ruling::Refused(reason), _) => refused(reason),
             _ => Verdict::Applies,
         })

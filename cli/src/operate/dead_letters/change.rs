@@ -140,7 +140,10 @@ pub(super) async fn discard(
     } else {
         let found = selection.resolve(letters).await?;
         let proposal = Proposal::listing(found.0.iter().map(|(id, _)| id)).of(once_each(&found));
-        let question = format!("{}. They are deleted for good", counted(&verb, &proposal));
+        let question = format!(
+            "{}. They are deleted for good, with the originals of their edits",
+            counted(&verb, &proposal)
+        );
         bar.suspend(|| consent.confirm(&question, proposal))?
     };
     describe(&letters.discard(&filter).await?, "discarded", expected)

@@ -65,7 +65,7 @@ pub(super) async fn propose<'a>(
     consent: Consent,
 ) -> Result<Proposal<&'a SagaSelection>> {
     let mut proposal = Proposal::listing(selection.ids()).of(selection);
-    // The report has both afterwards.
+    // Without a question, the report tells afterwards what was skipped.
     if consent.is_given() || proposal.count == 0 {
         return Ok(proposal);
     }

@@ -62,8 +62,10 @@ pub(super) fn confirm(task: &TaskInfo, edit: &PayloadEdit, consent: Consent) -> 
             "cannot compare with the old payload, because the store does not have all of it as JSON".to_owned(),
         ),
     };
-    let question =
-        format!("replace the payload of the task '{}'. No copy of the old one stays", task.id);
+    let question = format!(
+        "replace the payload of the task '{}'. No copy of the old one stays, nor any checkpoint",
+        task.id
+    );
     consent
         .confirm(&question, Proposal::listing([&task.id]).with_warnings(warning).of(task.revision))
 }

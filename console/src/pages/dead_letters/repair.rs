@@ -156,8 +156,10 @@ pub(super) async fn discard(
     Query(target): Query<Target>,
 ) -> Result<Done, Failure> {
     let reader = readers.of(&app, &target.queue, &target.text)?;
-    let consequence =
-        format!("This cannot be undone. Other dead letters of {} stay.", reader.queue);
+    let consequence = format!(
+        "This cannot be undone, and also deletes the originals of earlier edits. Other dead letters of {} stay.",
+        reader.queue
+    );
     let propose =
         async { Ok(target.select(&app, &reader, &change).await?.propose("Discard", &consequence)) };
     let selection = agreed(&app, &change, propose).await?;

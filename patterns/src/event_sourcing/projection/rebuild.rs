@@ -51,8 +51,7 @@ impl Projection {
         let status = Self::list(store).await?.into_iter().find(|status| status.name == name);
         let Some(other) = status.and_then(|status| status.replaced_by) else { return Ok(()) };
         let why = format!(
-            "'{other}' has replaced this projection, so nothing would fill it again; rebuild that one, or remove this \
-             one when no rollback needs it"
+            "'{other}' has replaced this projection, so nothing would fill it again, and a rollback needs its rows"
         );
         Err(Error::new(ErrorKind::Invalid, "rebuild", why).with_context("projection", name))
     }

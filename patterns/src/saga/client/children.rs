@@ -146,7 +146,7 @@ impl SagaClient {
         Ok(count)
     }
 
-    pub(super) async fn troubled_children(&self, saga: &SagaInfo) -> Result<Vec<SagaInfo>> {
+    pub(crate) async fn troubled_children(&self, saga: &SagaInfo) -> Result<Vec<SagaInfo>> {
         let mut found = self.unfinished_children(saga, MAX_EXAMINED).await?;
         let mut troubled = Vec::new();
         let mut next = 0;
