@@ -7,11 +7,13 @@ use std::{
 };
 
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, Transport};
+use postrider_core::{Env, Error, ErrorKind, Transport};
 use postrider_patterns::{
-    Store,
+    Store, Tasks,
     operations::{Fleet, FleetProblem},
+    saga::SagaClient,
     service::{ProblemKind, Severity},
+    store::{Tenant, TenantScope, Tenants},
 };
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -31,6 +33,9 @@ const GLANCE: Duration = Duration::from_millis(350);
 
 const STORE_WAIT: Duration = Duration::from_secs(2);
 
+/// It includes a question to the broker.
+const SCOPE_WAIT: Duration = Duration::from_secs(5);
+
 /// The function of [`Console::live_while`](crate::Console::live_while).
 pub(crate) struct Liveness(pub(crate) Option<Box<dyn Fn() -> bool + Send + Sync>>);
 
@@ -46,6 +51,7 @@ pub(crate) struct App(Arc<Shared>);
 struct Shared {
     transport: Backend<dyn Transport>,
     store: Backend<dyn Store>,
+    prefix: String,
     fleet: OnceLock<Fleet>,
     surveys: Arc<Surveys>,
     env: Env,
@@ -62,6 +68,7 @@ impl App {
     pub(crate) fn start(
         transport: Source<dyn Transport>,
         store: Source<dyn Store>,
+        prefix: String,
         access: Access,
         liveness: Liveness,
         stop: CancellationToken,
@@ -71,6 +78,7 @@ impl App {
             env: transport.get().map_or_else(|_| Env::system(), |it| it.env().clone()),
             transport,
             store: Backend::start("store", store, &stop),
+            prefix,
             fleet: OnceLock::new(),
             surveys: Arc::default(),
             access,
@@ -121,6 +129,76 @@ impl App {
 
     pub(crate) fn store(&self) -> Result<Arc<dyn Store>, Failure> {
         self.0.store.get().map_err(|missing| explain("store", missing))
+    }
+
+    async fn scope(&self) -> Result<TenantScope, Failure> {
+        let (tenants, broker) = (Tenants::new(&self.store()?), self.transport().ok());
+        let own = broker.as_ref().map(Tenant::of);
+        let prefix = own.as_ref().map_or(&*self.0.prefix, Tenant::prefix);
+        let silent = |_| Err(Error::new(ErrorKind::TimedOut, "read", "the store does not answer"));
+        Ok(timeout(SCOPE_WAIT, tenants.scope(prefix, broker.as_ref()))
+            .await
+            .unwrap_or_else(silent)?)
+    }
+
+    /// Before any change: a broker that has never answered may be that of another tenant.
+    pub(crate) async fn check_broker_known(&self) -> Result<(), Failure> {
+        let is_silent =
+            matches!(self.0.transport.get(), Err(Missing::Connecting | Missing::Failed(_)));
+        let Some(store) = self.store().ok().filter(|_| is_silent) else { return Ok(()) };
+        let admitted = timeout(STORE_WAIT, Tenants::new(&store).admitted()).await;
+        if matches!(admitted, Ok(Ok(tenants)) if tenants.is_empty()) {
+            return Ok(());
+        }
+        Err(Failure::unavailable(
+            "The broker has not answered yet, so the console cannot tell whether it belongs to this store. To repair the store now, start \
+             the console without a broker.",
+        ))
+    }
+
+    /// Returns the tenant of the console's broker and prefix, if others share the store.
+    pub(crate) async fn tenant(&self) -> Result<Option<Tenant>, Failure> {
+        Ok(match self.scope().await? {
+            TenantScope::One(tenant) => Some(tenant),
+            _ => None,
+        })
+    }
+
+    /// Fails if a form names another tenant than that of the console.
+    pub(crate) async fn check_own(&self, tenant: &Tenant) -> Result<(), Failure> {
+        match self.tenant().await?.filter(|own| own != tenant) {
+            Some(own) => Err(Failure::invalid(format!(
+                "This console acts on the tenant {own}. To change the work of {tenant}, start it with that broker and prefix."
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the store for a change of what all tenants share. Fails if the console's broker and prefix are those of none of them.
+    pub(crate) async fn own_store(&self) -> Result<Arc<dyn Store>, Failure> {
+        self.scope().await?;
+        self.store()
+    }
+
+    /// A change of all that a search selects must not span tenants.
+    pub(crate) async fn check_one_tenant(&self) -> Result<(), Failure> {
+        if let TenantScope::Several(_) = self.scope().await? {
+            let why = "Several tenants share the store. Start the console with the broker and the prefix of one.";
+            return Err(Failure::invalid(why));
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn sagas(&self) -> Result<SagaClient, Failure> {
+        Ok(self
+            .tenant()
+            .await?
+            .into_iter()
+            .fold(SagaClient::new(&self.store()?), SagaClient::of_tenant))
+    }
+
+    pub(crate) async fn tasks(&self) -> Result<Tasks, Failure> {
+        Ok(self.tenant().await?.into_iter().fold(Tasks::new(&self.store()?), Tasks::of_tenant))
     }
 
     pub(crate) fn fleet(&self) -> Result<Fleet, Failure> {

@@ -50,6 +50,7 @@ const START_WAIT: Duration = Duration::from_secs(2);
 pub struct Console {
     transport: Source<dyn Transport>,
     store: Source<dyn Store>,
+    prefix: String,
     address: SocketAddr,
     access: access::Options,
     liveness: Liveness,
@@ -71,6 +72,7 @@ impl Console {
         Self {
             transport: Source::Absent,
             store: Source::Absent,
+            prefix: String::new(),
             address: Self::DEFAULT_ADDRESS,
             access: access::Options {
                 token: None,
@@ -82,6 +84,12 @@ impl Console {
             },
             liveness: Liveness(None),
         }
+    }
+
+    /// Sets the prefix of the services' names, which selects their tenant in the store while the console has no broker. Default: none.
+    pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.prefix = prefix.into();
+        self
     }
 
     /// Sets the broker. The transport needs the [`Naming`](postrider_patterns::Naming) of the services in its
@@ -188,7 +196,14 @@ impl Console {
     pub fn into_router<S: Clone + Send + Sync + 'static>(self) -> Result<axum::Router<S>> {
         let (access, stop) = (Access::new(None, self.access)?, CancellationToken::new());
         let paths = ["", "/", "/{*page}"].map(|path| access.base.join(path));
-        let app = App::start(self.transport, self.store, access, self.liveness, stop.clone());
+        let app = App::start(
+            self.transport,
+            self.store,
+            self.prefix,
+            access,
+            self.liveness,
+            stop.clone(),
+        );
         let routes = frame::routes(app).layer(axum::Extension(Arc::new(stop.drop_guard())));
         let routes = axum::routing::any_service(routes);
         let paths = paths.iter().filter(|path| !path.is_empty());
@@ -213,7 +228,14 @@ impl Console {
 
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
-        let app = App::start(self.transport, self.store, access, self.liveness, stop.clone());
+        let app = App::start(
+            self.transport,
+            self.store,
+            self.prefix,
+            access,
+            self.liveness,
+            stop.clone(),
+        );
         let _ = timeout(START_WAIT, app.first_attempts()).await;
         let routes = frame::routes(app.clone()).into_make_service_with_connect_info::<Peer>();
         let server = axum::serve(Limited::new(listener, stop.clone()), routes)

@@ -232,6 +232,7 @@ async fn change(
 ) -> Result<Reply, Failure> {
     let (mut parts, body) = request.into_parts();
     let form = read_form(body, MAX_FORM_BYTES).await?;
+    app.check_broker_known().await?;
     let action = clean(&parts.uri);
     let (fields, form) = on_blocking_pool(async { (pairs(&form), form) }).await;
     // After a confirmation, the referrer is the question.

@@ -151,6 +151,9 @@ pub struct Capabilities {
     /// For the patterns: set by the layer that holds their options, so that they notice a decorator that hides it.
     #[doc(hidden)]
     pub is_wrapped_in_options: bool,
+    /// For the patterns: set for a broker in memory that a program has chosen by its URL. No durable store admits it.
+    #[doc(hidden)]
+    pub ends_with_process: bool,
 }
 
 impl Capabilities {
@@ -182,6 +185,7 @@ impl Capabilities {
             drops_at_negative_limit: false,
             cluster: false,
             is_wrapped_in_options: false,
+            ends_with_process: false,
         }
     }
 

@@ -186,7 +186,7 @@ fn a_report_has_the_history_of_the_saga_that_failed() {
     for part in [
         "with 1 of its 8 faults",
         "saga 'trip-0' starts, begins run 'book'",
-        "is killed before it commits the step before 'seat' of a saga 'trip'",
+        "<- fault",
         "saga 'trip-0' records the result of step 0, begins run 'seat'",
     ] {
         rest = rest.split_once(part).unwrap_or_else(|| panic!("no {part} in {report}")).1;

@@ -139,7 +139,10 @@ async fn a_long_transaction_repeats_no_task_and_no_step() {
 async fn a_store_without_its_file_confirms_nothing_and_ends_liveness() {
     let folder = tempfile::tempdir().unwrap();
     let url = url(&folder.path().join("shop.db"));
-    let post = Postrider::connect_with_store("memory://deleted_file", &url).await.unwrap();
+    let post = Postrider::new(
+        &(Arc::new(postrider::inmemory::InMemory::connect("memory://deleted_file").unwrap()) as _),
+    )
+    .with_store(&postrider::store(&url).await.unwrap());
     let service = shop(&post, &Work::default()).start().await.unwrap();
     let pool = sqlx::SqlitePool::connect(&url).await.unwrap();
     let mut tx = pool.begin().await.unwrap();

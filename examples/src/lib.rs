@@ -6,7 +6,7 @@ pub mod units;
 
 use std::sync::Arc;
 
-use postrider::{Defaults, Transport, app::Postrider};
+use postrider::{Defaults, Transport, app::Postrider, inmemory::InMemory};
 
 pub use self::traces::Traces;
 
@@ -41,6 +41,10 @@ impl BrokerArgs {
     ///
     /// See [`Postrider::connect_with_store`].
     pub async fn connect_with_store(&self, store: &str) -> postrider::Result<Postrider> {
+        // A durable store needs a durable broker, and can be that itself.
+        if self.url == "memory://" && !store.starts_with("memory:") {
+            return Postrider::open(store).await;
+        }
         Ok(self.connect().await?.with_store(&postrider::store(store).await?))
     }
 
@@ -54,7 +58,8 @@ impl BrokerArgs {
         match self.url.as_str() {
             "memory://" => {
                 // The name must not become a tenant, so that a store can continue on RabbitMQ.
-                Ok(Defaults::new().tenant("/").on(&postrider::connect("memory://local").await?))
+                let broker: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://local")?);
+                Ok(Defaults::new().tenant("/").on(&broker))
             }
             url => postrider::connect(url).await,
         }

@@ -10,5 +10,5 @@ mod schedules;
 #[cfg(feature = "sealed")]
 mod sealed;
 mod support;
-mod takeover;
+
 mod wire;

@@ -64,6 +64,7 @@ impl Connection {
         url: String,
         env: Env,
         strictness: Option<Strictness>,
+        is_of_program: bool,
     ) -> Result<Arc<Self>> {
         let runtime = Handle::try_current().map_err(|source| {
             Error::new(
@@ -79,12 +80,14 @@ impl Connection {
                 .with_context("url", url));
         }
         let strictness = strictness.or_else(|| shared.strictness());
+        let mut capabilities = capabilities(strictness);
+        capabilities.ends_with_process = is_of_program;
         let connection = Arc::new(Self {
             id: shared.next_connection(),
             url,
             env,
             broker: broker.clone(),
-            capabilities: capabilities(strictness),
+            capabilities,
             strictness,
             phase: AtomicPhase::new(ConnectionPhase::Up),
             change: Mutex::new(()),

@@ -51,10 +51,14 @@ impl InMemory {
     ///
     /// See [`connect`](Self::connect).
     pub fn connect_with(url: &str, env: Env) -> Result<Self> {
+        Self::open(url, env, false)
+    }
+
+    fn open(url: &str, env: Env, is_of_program: bool) -> Result<Self> {
         let Url { base, name, strictness, .. } = Url::parse(url)?;
         let broker =
             if name.is_empty() { Broker::new(env.clone()) } else { Broker::named(name, &env) };
-        Connection::open(&broker, base.to_owned(), env, strictness).map(Self)
+        Connection::open(&broker, base.to_owned(), env, strictness, is_of_program).map(Self)
     }
 
     /// Like [`connect_with`](Self::connect_with), but waits for a stopped broker. `patience` is the default of the URL's
@@ -63,7 +67,7 @@ impl InMemory {
     pub async fn connect_waiting(url: &str, env: Env, patience: Duration) -> Result<Self> {
         let parsed = Url::parse(url)?;
         let patience = parsed.wait_for_broker.unwrap_or(patience);
-        let connect = || ready(Self::connect_with(url, env.clone()));
+        let connect = || ready(Self::open(url, env.clone(), true));
         wait_for_broker(&env, parsed.base, patience, FIRST_PAUSE, connect).await
     }
 
@@ -74,7 +78,7 @@ impl InMemory {
     /// See [`connect`](Self::connect).
     pub fn connect_to(broker: &Broker) -> Result<Self> {
         let env = broker.shared().env().clone();
-        Connection::open(broker, "memory://".to_owned(), env, None).map(Self)
+        Connection::open(broker, "memory://".to_owned(), env, None, false).map(Self)
     }
 
     /// Returns the broker of this connection.

@@ -10,6 +10,7 @@ use postrider::{
     postgres::PostgresStore,
     reexports::tracing::{Dispatch, instrument::WithSubscriber},
     sqlite::{SqliteStore, file_of},
+    store::Tenants,
     transport_postgres::{Options, Postgres},
     transport_sqlite::Sqlite,
 };
@@ -61,9 +62,18 @@ impl StoreOption {
         Self { store: Some(url) }
     }
 
+    /// As [`open_any`](Self::open_any), unless the environment has the prefix of a tenant that the store does not list.
+    pub(crate) async fn open(self) -> Result<Arc<dyn Store>> {
+        let (store, prefix) = (self.open_any().await?, prefix_of_environment());
+        if !prefix.is_empty() {
+            Tenants::new(&store).scope(&prefix, None).await?;
+        }
+        Ok(store)
+    }
+
     /// Opens a store that has its tables. Only [`migrate`](Self::migrate) may change them, because
     /// operators do not expect that of other commands.
-    pub(crate) async fn open(self) -> Result<Arc<dyn Store>> {
+    pub(crate) async fn open_any(self) -> Result<Arc<dyn Store>> {
         let url = self.url()?;
         let (scheme, _) = url.split_once(':').unwrap_or_default();
         let missing = match &*scheme.to_ascii_lowercase() {
@@ -129,6 +139,10 @@ impl StoreOption {
     }
 }
 
+pub(crate) fn prefix_of_environment() -> String {
+    env::var("POSTRIDER_PREFIX").unwrap_or_default()
+}
+
 /// Returns the URL of a PostgreSQL broker as `postrider::connect` reads it: trimmed, and with its scheme in lower case.
 pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
     let url = url.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}');
@@ -192,6 +206,9 @@ pub(crate) struct BrokerOption {
 }
 
 impl BrokerOption {
+    pub(crate) fn of_environment() -> Self {
+        Self { broker: env::var("POSTRIDER_BROKER").ok() }
+    }
     pub(crate) const fn is_set(&self) -> bool {
         self.broker.is_some()
     }

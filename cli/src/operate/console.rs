@@ -56,7 +56,8 @@ pub(crate) struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let Arguments { broker, store, prefix, bind, token_file, allow_host, .. } = arguments;
-    let mut console = allow_host.into_iter().fold(Console::new().bind(bind), Console::allow_host);
+    let mut console = Console::new().bind(bind).prefix(&prefix);
+    console = allow_host.into_iter().fold(console, Console::allow_host);
     console = arguments.base_path.into_iter().fold(console, Console::base_path);
     console = arguments.user_header.into_iter().fold(console, Console::user_header);
     console = load_token(arguments.read_token_file, READ_TOKEN_VARIABLE)?

@@ -17,7 +17,7 @@ use super::{
     connection::{StoreOption, UsageError},
     consent::Consent,
     output::{self, printable, table},
-    private_file,
+    private_file, tenant_option,
 };
 use crate::Result;
 
@@ -79,7 +79,9 @@ struct Erase {
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
     let open = async || {
-        let keys = KeyStore::new(&store.open().await?);
+        let store = store.open().await?;
+        tenant_option::check_broker(&store).await?;
+        let keys = KeyStore::new(&store);
         // There, an erasure or a rotation would seem to have succeeded.
         if keys.is_empty().await? {
             return Err("this store has no subjects. If your program calls `Keys::in_store`, pass that store".into());

@@ -17,6 +17,8 @@ use super::{
     connection::StoreOption,
     consent::{Consent, counted},
     output::{self, short, table},
+    services::Services,
+    tenant_option::TenantOption,
 };
 use crate::Result;
 
@@ -69,11 +71,22 @@ struct Selection {
     /// All messages that could not be published
     #[arg(long, conflicts_with = "ids")]
     all: bool,
+    #[command(flatten)]
+    tenant: TenantOption,
 }
 
 impl Selection {
-    async fn ids(self, store: &dyn Store) -> postrider::Result<Vec<u64>> {
-        if self.all { UnpublishedMessage::ids(store).await } else { Ok(self.ids) }
+    async fn ids(self, store: &Arc<dyn Store>) -> Result<Vec<u64>> {
+        let tenant = self.tenant.for_change(store, Services::of_environment()).await?;
+        let ids = if self.all { UnpublishedMessage::ids(&**store).await? } else { self.ids };
+        let Some(tenant) = tenant else { return Ok(ids) };
+        let own = UnpublishedMessage::of_tenant(&**store, ids.clone(), &tenant).await?;
+        match ids.iter().find(|id| !self.all && !own.contains(id)) {
+            Some(id) => {
+                Err(format!("the tenant '{tenant}' has no unpublished message {id}").into())
+            }
+            None => Ok(own),
+        }
     }
 }
 
@@ -86,11 +99,11 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         Command::List { after, max, json, .. } => return list(&store, after, max, json).await,
         Command::Show { id } => return show(&*store, id).await,
         Command::Publish(selection) => {
-            let ids = selection.ids(&*store).await?;
+            let ids = selection.ids(&store).await?;
             (UnpublishedMessage::publish_all(&*store, &ids).await, "returned to the outbox")
         }
         Command::Discard { selection, consent } => {
-            let ids = selection.ids(&*store).await?;
+            let ids = selection.ids(&store).await?;
             let proposal = Proposal::listing(&ids).of(ids);
             let question = format!("{}. They are never published", counted("discard", &proposal));
             let ids = consent.confirm(&question, proposal)?;

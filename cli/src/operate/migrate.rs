@@ -1,8 +1,17 @@
-use clap::{Args, ValueEnum};
-use postrider::{postgres, sqlite, transport_postgres, transport_sqlite};
+use std::time::Duration;
 
-use super::connection::{BrokerOption, StoreOption, UsageError};
+use clap::{Args, ValueEnum};
+use postrider::{postgres, sqlite, store::Tenants, transport_postgres, transport_sqlite};
+use tokio::time::timeout;
+
+use super::{
+    connection::{BrokerOption, StoreOption, UsageError},
+    output::printable,
+    services::Services,
+};
 use crate::Result;
+
+const BROKER_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -57,12 +66,27 @@ async fn migrate(store: StoreOption, broker: BrokerOption) -> Result<String> {
     }
     let mut output = String::new();
     if store.is_set() || !broker_has_tables {
-        store.migrate().await?;
+        store.clone().migrate().await?;
         output += "the tables are up to date\n";
     }
     if broker_has_tables {
-        broker.migrate().await?;
+        broker.clone().migrate().await?;
         output += "the tables of the broker are up to date\n";
+    }
+    if store.is_set() && broker.is_set() {
+        let tenants = Tenants::new(&store.open_any().await?);
+        let services = Services { broker, ..Services::of_environment() };
+        let recording = services.with(async |broker, _| Ok(tenants.record_broker(broker).await?));
+        // The tables are migrated in any case, and the first start records the broker too.
+        let recorded = timeout(BROKER_TIME, recording)
+            .await
+            .unwrap_or_else(|_| Err("the broker does not answer".into()));
+        if let Err(error) = recorded {
+            eprintln!(
+                "warning: the broker was not recorded in the store: {}",
+                printable(&error.to_string())
+            );
+        }
     }
     Ok(output)
 }

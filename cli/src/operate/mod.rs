@@ -42,6 +42,7 @@ mod status;
 mod submit;
 mod tail;
 mod tasks;
+mod tenant_option;
 mod tenants;
 mod topology;
 mod unhandled;
@@ -106,7 +107,7 @@ pub(crate) enum Command {
     Submit(submit::Arguments),
     /// Print copies of events as lines of JSON
     Tail(tail::Arguments),
-    /// List the programs that share a store, and move work between them
+    /// List the programs that may use a store; admit or replace one, or switch its broker
     Tenants(tenants::Arguments),
     /// Show and export the queues of a service, migrate those of a subscription, or remove one
     #[command(subcommand)]

@@ -10,7 +10,8 @@ use super::{
     connection::StoreOption,
     consent::{Consent, counted},
     output::{self, printable, short, table},
-    tenants::TenantOption,
+    services::Services,
+    tenant_option::TenantOption,
 };
 use crate::Result;
 
@@ -56,8 +57,13 @@ enum Command {
 }
 
 pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
-    let parked = ParkedTasks::new(&store.open().await?);
-    let (mut queues, tenant) = (parked.queues().await?, tenant.get());
+    let store = store.open().await?;
+    let tenant = match command {
+        Command::List { .. } => tenant.or_all(&store, Services::of_environment()).await?,
+        Command::Drop { .. } => tenant.for_change(&store, Services::of_environment()).await?,
+    };
+    let parked = ParkedTasks::new(&store);
+    let mut queues = parked.queues().await?;
     queues.retain(|it| tenant.as_ref().is_none_or(|tenant| it.lane.tenant == *tenant));
     match command {
         Command::List { queue: None, .. } => list_queues(&queues, json),

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use clap::Args;
 use postrider::{Codec, Defaults, Naming, Transport};
 
-use super::connection::BrokerOption;
+use super::connection::{BrokerOption, prefix_of_environment};
 use crate::Result;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct Services {
     #[command(flatten)]
     pub(crate) broker: BrokerOption,
@@ -20,6 +20,10 @@ pub(crate) struct Services {
 }
 
 impl Services {
+    /// For a command without these options.
+    pub(crate) fn of_environment() -> Self {
+        Self { broker: BrokerOption::of_environment(), prefix: prefix_of_environment() }
+    }
     /// Connects, runs `command`, and closes the connection.
     pub(crate) async fn with<T>(
         self,

@@ -152,7 +152,8 @@ fn text(overview: &Overview, has_parts: bool, given: &Given) -> String {
 
 fn problem(problem: &FleetProblem, Given { broker, store, prefix }: &Given) -> String {
     let severity = output::name(problem.severity).to_uppercase();
-    let service = problem.service.as_ref().map(|name| format!("{name}: ")).unwrap_or_default();
+    let names = problem.services().collect::<Vec<_>>().join(", ");
+    let service = if names.is_empty() { names } else { format!("{names}: ") };
     let mut lines = vec![format!("{severity:<8}  {service}{}", problem.message)];
     for mut command in problem.commands() {
         if problem.kind == ProblemKind::Paused && !prefix.is_empty() {

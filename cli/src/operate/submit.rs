@@ -5,7 +5,7 @@ use postrider::{Naming, SubmitOptions, Transport, WorkQueue, operations::explain
 
 use super::{
     connection::StoreOption, json_input, output::printable, queue_kind::other_purpose,
-    services::Services,
+    services::Services, tenant_option,
 };
 use crate::Result;
 
@@ -97,6 +97,10 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     services
         .with(async |transport, naming| {
             let lacks_worker = task.check_queue(transport, naming).await?;
+            let transport = &match &store {
+                Some(store) => tenant_option::identify(store, transport).await?,
+                None => transport.clone(),
+            };
             let tasks =
                 store.iter().fold(WorkQueue::builder(transport), |it, store| it.store(store));
             let id = tasks

@@ -1,27 +1,17 @@
 use clap::{Args, Subcommand};
-use postrider::store::{Tenant, TenantInfo, Tenants};
+use postrider::{
+    operations::Proposal,
+    store::{Tenant, TenantInfo, Tenants},
+};
 
 use super::{
     connection::StoreOption,
+    consent::Consent,
     output::{self, printable, table},
+    services::Services,
+    tenant_option::{NONE, parse},
 };
 use crate::Result;
-
-/// Stands for the work without a tenant, whose name is empty.
-const NONE: &str = "(none)";
-
-#[derive(Args)]
-pub(crate) struct TenantOption {
-    /// Only this tenant: a virtual host, such as /, followed by : and the prefix if there is one
-    #[arg(long, global = true)]
-    tenant: Option<String>,
-}
-
-impl TenantOption {
-    pub(crate) fn get(&self) -> Option<Tenant> {
-        self.tenant.as_deref().map(parse)
-    }
-}
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -39,7 +29,24 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Give the sagas, messages, schedules, tasks and idempotency keys of a tenant to another one
+    /// Let another tenant use the store. It shares all entities, views and keys with the others
+    Add {
+        /// The virtual host, such as /, followed by : and the prefix if there is one
+        name: String,
+    },
+    /// Make the broker that of its tenant. Programs on the earlier broker no longer start
+    SwitchBroker {
+        /// The tenant, if its programs set `Defaults::tenant`. Default: that of --broker and --prefix
+        name: Option<String>,
+        #[command(flatten)]
+        services: Services,
+        /// Also if the tenant has run within the last minute
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Replace a tenant by another one, which gets its sagas, messages, schedules, tasks and idempotency keys
     Reassign {
         /// The tenant as `list` prints it, or '(none)'
         from: String,
@@ -48,24 +55,55 @@ enum Command {
         /// Also if the first tenant has run within the last minute
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
-    let tenants = Tenants::new(&store.open().await?);
+    let tenants = Tenants::new(&store.open_any().await?);
     let listed = tenants.list().await?;
+    let find = |tenant: &Tenant| listed.iter().find(|info| info.tenant == *tenant);
+    let check_stopped = |tenant: &Tenant, force: bool| -> Result<()> {
+        if !force && find(tenant).is_some_and(|info| info.is_running) {
+            return Err(format!("'{tenant}' has run within the last minute; stop its programs and wait, or add --force").into());
+        }
+        Ok(())
+    };
     match command {
         Command::List { json: true } => output::json(&listed),
         Command::List { json: false } => {
             Ok(table(["TENANT", "STATE", "MESSAGES", "SAGAS", "LAST SEEN"], listed.iter().map(row)))
         }
-        Command::Reassign { from, to, force } => {
+        Command::Add { name } => {
+            tenants.add(&parse(&name)).await?;
+            Ok(format!("'{}' may use the store\n", printable(&name)))
+        }
+        Command::SwitchBroker { name, services, force, consent } => {
+            let switching = services.with(async |broker, _| {
+                let tenant = name.as_deref().map_or_else(|| Tenant::of(broker), parse);
+                check_stopped(&tenant, force)?;
+                let (name, messages) = (printable(tenant.as_str()), find(&tenant).map_or(0, |it| it.messages));
+                let question = format!(
+                    "switch the tenant '{name}' to {}. Its outbox then goes there, with {messages} waiting messages. What waits on the \
+                     earlier broker stays there, also the messages of stored tasks",
+                    broker.url()
+                );
+                let tenant = consent.confirm(&question, Proposal::listing([&name]).of(&tenant))?;
+                tenants.switch_broker(tenant, broker).await?;
+                Ok(format!("'{name}' now uses this broker\nIf tasks waited on the earlier one, run `postrider restore declare broker`, start the services, and run `postrider restore repair`.\n"))
+            });
+            switching.await
+        }
+        Command::Reassign { from, to, force, consent } => {
             let [old, new] = [&from, &to].map(|name| parse(name));
-            let find = |tenant: &Tenant| listed.iter().find(|info| info.tenant == *tenant);
-            if !force && find(&old).is_some_and(|info| info.is_running) {
-                let advice = "stop its programs and wait, or add --force";
-                return Err(format!("'{from}' has run within the last minute; {advice}").into());
-            }
+            check_stopped(&old, force)?;
+            let (sagas, messages) = find(&old).map_or((0, 0), |it| (it.sagas, it.messages));
+            let question = format!(
+                "replace the tenant '{from}' by '{to}', which gets all its work, now with {sagas} sagas and {messages} messages. Programs of \
+                 '{from}' no longer start, and its schedules are deleted if '{to}' has their names"
+            );
+            consent.confirm(&question, Proposal::listing([&from]).of(()))?;
             let moved = tenants.reassign(&old, &new).await?;
             let mut text = format!("{moved} sagas and messages reassigned\n");
             if find(&old).is_none() && moved == 0 {
@@ -77,10 +115,6 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
             Ok(text)
         }
     }
-}
-
-fn parse(name: &str) -> Tenant {
-    if name == NONE { Tenant::default() } else { Tenant::named(name) }
 }
 
 fn row(info: &TenantInfo) -> [String; 5] {

@@ -68,3 +68,8 @@ fn fail(code: i32, arguments: &[&str]) -> String {
     assert!(output.stdout.is_empty(), "{output:?}");
     String::from_utf8(output.stderr).expect("text")
 }
+
+/// Returns a broker in memory that a durable store admits.
+fn test_broker(url: &str) -> std::sync::Arc<dyn postrider::Transport> {
+    std::sync::Arc::new(postrider::inmemory::InMemory::connect(url).expect("a broker"))
+}

@@ -48,7 +48,7 @@ impl World {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let url = format!("sqlite:{}", folder.path().join("shop.db").display());
-        let transport = postrider::connect("memory://").await.unwrap();
+        let transport = crate::test_broker("memory://");
         let store = postrider::store(&url).await.unwrap();
         let is_repaired = Arc::new(AtomicBool::new(false));
         let can_ship = Arc::clone(&is_repaired);

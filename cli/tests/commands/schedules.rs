@@ -43,7 +43,7 @@ async fn runs_pauses_and_removes_a_schedule() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite:{}", folder.path().join("shop.db").display());
     let store = postrider::store(&url).await.unwrap();
-    let transport = postrider::connect("memory://").await.unwrap();
+    let transport = crate::test_broker("memory://");
     let (sender, mut handled) = mpsc::unbounded_channel();
     let worker = Worker::new("report").on(move |_: Report, context: Context| {
         sender.send(context.message_id().unwrap().to_owned()).unwrap();
@@ -82,12 +82,12 @@ async fn a_name_that_several_tenants_use_needs_the_tenant() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite:{}", folder.path().join("shop.db").display());
     let store = postrider::store(&url).await.unwrap();
-    let _eu = start(&store, &postrider::connect("memory://schedules-eu").await.unwrap()).await;
-    let _us = start(&store, &postrider::connect("memory://schedules-us").await.unwrap()).await;
+    let _eu = start(&store, &crate::test_broker("memory://schedules-eu")).await;
+    let _us = start(&store, &crate::test_broker("memory://schedules-us")).await;
     let with = |arguments: &[&'static str]| [&["schedules", "--store", &url], arguments].concat();
 
     let error = fail(1, &with(&["pause", "leap"]));
-    assert!(error.ends_with("add --tenant schedules-eu or --tenant schedules-us\n"), "{error}");
+    assert!(error.contains("add --tenant schedules-eu, --tenant schedules-us or"), "{error}");
     run(&with(&["pause", "leap", "--tenant", "schedules-us"]));
     let list = run(&with(&["list"]));
     let (eu, us) = list.split_once("\ntenant schedules-us\n").unwrap();
@@ -99,7 +99,8 @@ async fn a_name_that_several_tenants_use_needs_the_tenant() {
 async fn pages_and_removes_schedules_that_were_set_at_run_time() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("sqlite:{}", folder.path().join("shop.db").display());
-    let post = Postrider::connect_with_store("memory://", &url).await.unwrap();
+    let post = Postrider::new(&crate::test_broker("memory://"))
+        .with_store(&postrider::store(&url).await.unwrap());
     for name in ["a", "b c", "d"] {
         post.set_schedule(Schedule::cron(name, "0 2 29 2 *"), &Report).await.unwrap();
     }

@@ -87,7 +87,8 @@ async fn shows_pauses_and_forgets_a_service_of_the_other_protocol() {
     }
     running.stop().await;
     assert!(status_with("no instance answers").await.starts_with("DOWN      mail: "));
-    assert_eq!(tool(&["forget", "mail"]), "mail forgotten; its queues remain\n");
+    assert!(fail(1, &[&["forget", "mail"], &options[..]].concat()).contains("its pauses end"));
+    assert_eq!(tool(&["forget", "mail", "--yes"]), "mail forgotten; its queues remain\n");
     let overview: Value = serde_json::from_str(&tool(&["status", "--json"])).unwrap();
     assert_eq!(overview["services"], Value::Array(Vec::new()));
 

@@ -37,7 +37,7 @@ impl World {
         let folder = tempfile::tempdir().unwrap();
         let url = format!("sqlite:{}", folder.path().join("shop.db").display());
         let store = postrider::store(&url).await.unwrap();
-        let transport = postrider::connect("memory://").await.unwrap();
+        let transport = crate::test_broker("memory://");
         let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
         Self { _folder: folder, url, store, transport, queue, is_hanging: Arc::default() }
     }

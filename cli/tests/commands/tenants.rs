@@ -1,9 +1,8 @@
 use std::{process::Command, time::Duration};
 
 use postrider::{
-    Changes, Defaults, HandlerError, OutboxRelay, Saga, Sagas,
-    core::{Address, ConsumerOptions, Envelope, Message, Queue, Topology},
-    saga::RunningSagas,
+    Changes, Defaults, HandlerError, Naming, OutboxRelay, Postrider, Saga, SubmitOptions, Tasks,
+    core::{Address, ConsumerOptions, Env, Envelope, Message, Queue, Topology},
     store::Tenant,
 };
 use serde_json::Value;
@@ -26,70 +25,154 @@ TENANT  STATE   MESSAGES  SAGAS  LAST SEEN
 old:a.  absent  1         0
 ";
     assert_eq!(run(&command(&["list"])), expected);
-    let moved = run(&command(&["reassign", "(none)", "old:a."]));
+    let moved = run(&command(&["reassign", "(none)", "old:a.", "--yes"]));
     assert_eq!(
         moved,
         "1 sagas and messages reassigned\nThey wait until a program of 'old:a.' runs.\n"
     );
-    assert!(run(&command(&["reassign", "odl", "/"])).contains("Check the name"));
+    assert!(run(&command(&["reassign", "odl", "/", "--yes"])).contains("Check the name"));
 
-    let transport = postrider::connect("memory://").await.unwrap();
+    let transport = crate::test_broker("memory://");
     transport.declare(&Topology::new().queue(Queue::durable("invoices"))).await.unwrap();
     let mut invoices = transport.consumer("invoices", ConsumerOptions::default()).await.unwrap();
     let _relay = OutboxRelay::new(&store).start(&transport).await.unwrap();
-    assert!(run(&command(&["reassign", "old:a.", "/"])).starts_with("2 sagas and messages"));
+    assert!(
+        run(&command(&["reassign", "old:a.", "/", "--yes"])).starts_with("2 sagas and messages")
+    );
     for _ in 0..2 {
         timeout(Duration::from_secs(30), invoices.recv()).await.unwrap().unwrap().unwrap().ack();
     }
     let listed: Value = serde_json::from_str(&run(&command(&["list", "--json"]))).unwrap();
     assert_eq!((&listed[0]["tenant"], &listed[0]["is_running"]), (&"/".into(), &true.into()));
     assert!(fail(1, &command(&["reassign", "/", "new"])).contains("--force"));
-    assert!(fail(1, &command(&["reassign", "new", "(none)"])).contains("must have a name"));
+    assert!(
+        fail(1, &command(&["reassign", "new", "(none)", "--yes"])).contains("must have a name")
+    );
 }
 
 async fn approve(saga: Saga, (): ()) -> Result<u32, HandlerError> {
     saga.signal("approval").await
 }
 
-/// Starts a program whose saga `id` waits for a signal.
-async fn start(broker: &str, defaults: Defaults, store: &str, id: &str) -> RunningSagas {
-    let transport = defaults.on(&postrider::connect(broker).await.unwrap());
-    let store = postrider::store(store).await.unwrap();
-    let sagas = Sagas::new(&transport, &store).on("approve", approve).start().await.unwrap();
-    sagas.start_saga("approve", id, &()).await.unwrap();
-    sagas
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Remind;
+
+impl postrider::Task for Remind {
+    const TYPE: &'static str = "remind";
 }
 
-async fn finish(sagas: RunningSagas, id: &str) {
-    sagas.signal(id, "approval", &7).await.unwrap();
-    let result = timeout(Duration::from_secs(60), sagas.run::<u32>("approve", id, &())).await;
-    assert_eq!(result.unwrap().unwrap(), 7);
-    sagas.stop(STOP).await;
+async fn client(broker: &str, prefix: &str, store: &str) -> Postrider {
+    let defaults = Defaults::new().naming(Naming::default().prefixed(prefix)).tenant("/");
+    let broker = defaults.on(&postrider::connect(broker).await.unwrap());
+    Postrider::new(&broker).with_store(&postrider::store(store).await.unwrap())
 }
 
-const STOP: Duration = Duration::from_secs(30);
+/// Leaves a saga and a task with this ID waiting.
+async fn leave_work(url: &str, prefix: &str, id: &str) -> Postrider {
+    let post = client(url, prefix, url).await;
+    let service = post.service("shop").saga("approve", approve).start().await.unwrap();
+    post.start_saga("approve", id, &()).await.unwrap();
+    post.submit_with(&Remind, SubmitOptions::default().stored().with_id(id.to_owned()))
+        .await
+        .unwrap();
+    service.stop().await;
+    post
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_saga_continues_under_another_in_memory_broker() {
+async fn a_command_changes_only_the_work_of_its_own_tenant() {
     let folder = tempfile::tempdir().unwrap();
-    let store = format!("sqlite:{}", folder.path().join("shop.db").display());
-    start("memory://tenants-first", Defaults::new(), &store, "7").await.stop(STOP).await;
-    finish(start("memory://tenants-second", Defaults::new(), &store, "7").await, "7").await;
+    let url = format!("sqlite:{}", folder.path().join("shop.db").display());
+    let change = |line: &str, prefix: &str, broker: Option<&str>| {
+        let mut command = crate::tool_without_settings();
+        command
+            .args(line.split(' '))
+            .args(["--yes", "--store", &url])
+            .env("POSTRIDER_PREFIX", prefix);
+        let output = command.envs(broker.map(|it| ("POSTRIDER_BROKER", it))).output().unwrap();
+        (output.status.success(), String::from_utf8(output.stderr).unwrap())
+    };
+    let post = leave_work(&url, "", "production").await;
+    let other = format!("sqlite:{}", folder.path().join("staging.db").display());
+    drop(postrider::connect(&other).await.unwrap());
+    let of_tenants = [
+        "sagas cancel --all",
+        "tasks cancel --all",
+        "messages discard --all",
+        "parked drop remind --all",
+        "schedules remove daily",
+    ];
+    for line in of_tenants.into_iter().chain(["keys erase ann", "projections rebuild sales"]) {
+        for (prefix, broker) in [("staging.", None), ("", Some(&*other))] {
+            let (is_done, error) = change(line, prefix, broker);
+            assert!(!is_done && error.contains("the store belongs to '/'"), "{line}: {error}");
+        }
+    }
+
+    let (is_done, error) = change("tasks run-now production --tenant /", "", Some(&other));
+    assert!(!is_done && error.contains("the store belongs to '/'"), "{error}");
+
+    run(&["tenants", "add", "/:staging.", "--store", &url]);
+    leave_work(&url, "staging.", "staging").await;
+    for line in of_tenants {
+        let (is_done, error) = change(line, "", None);
+        assert!(!is_done && error.contains("--all-tenants"), "{line}: {error}");
+    }
+    for line in &of_tenants[..2] {
+        assert!(change(line, "staging.", None).0, "{line}");
+    }
+    for (id, is_cancelled) in [("production", false), ("staging", true)] {
+        let saga = post.saga_client().unwrap().status(id).await.unwrap().unwrap();
+        assert_eq!(!saga.waiting_commands().is_empty(), is_cancelled, "{id}");
+        let task =
+            Tasks::new(post.store().unwrap()).get(&id.to_owned().into()).await.unwrap().unwrap();
+        assert_eq!(task.status.is_finished(), is_cancelled, "{id}");
+    }
+    assert!(change("tasks cancel --all --all-tenants", "", None).0);
+    let task = Tasks::new(post.store().unwrap()).get(&"production".into()).await.unwrap();
+    assert!(task.unwrap().status.is_finished());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_records_the_broker() {
+    let folder = tempfile::tempdir().unwrap();
+    let [store, own, other] =
+        ["store", "own", "other"].map(|it| format!("sqlite:{}", folder.path().join(it).display()));
+    run(&["migrate", "--store", &store]);
+    run(&["tenants", "add", "/", "--store", &store]);
+    run(&["migrate", "--store", &store, "--broker", &own]);
+    assert!(Postrider::connect_with_store(&other, &store).await.is_err());
+    Postrider::connect_with_store(&own, &store).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
-async fn a_real_broker_takes_work_over_but_is_never_taken_over() {
-    in_new_database(async |url| {
-        start("memory://tenants-test", Defaults::new(), url, "7").await.stop(STOP).await;
-        finish(start(url, Defaults::new(), url, "7").await, "7").await;
-
-        // This is the tenant `/`, as that of the real broker was.
-        start("memory://", Defaults::new(), url, "8").await.stop(STOP).await;
-        let other = start("memory://tenants-other", Defaults::new(), url, "9").await;
-        let refusal = other.signal("8", "approval", &7).await.unwrap_err();
-        assert!(refusal.to_string().contains("belongs to the tenant '/'"), "{refusal}");
-        other.stop(STOP).await;
+async fn a_store_follows_only_the_broker_to_which_it_was_switched() {
+    in_new_database(async |store| {
+        let [rabbitmq, nats] =
+            ["POSTRIDER_AMQP_URL", "POSTRIDER_NATS_URL"].map(|it| std::env::var(it).unwrap());
+        let prefix = format!("t{}.", Env::system().new_id().simple());
+        let uses = async |broker: &str| {
+            let post = client(broker, &prefix, store).await;
+            let note = postrider::store::ItemChange::put("note", "1", "");
+            post.commit(Changes::new().item(note)).await.is_ok()
+        };
+        // A program that may not declare the exchange is known by its address.
+        assert!(uses(&format!("{rabbitmq}?topology=provisioned")).await && !uses(&nats).await);
+        assert!(uses(&rabbitmq).await);
+        assert!(
+            uses(&rabbitmq.replacen("amqp", "amqp10", 1).replace("127.0.0.1", "localhost")).await
+        );
+        let (tenant, mut old) = (format!("/:{prefix}"), &*rabbitmq);
+        for new in [&*nats, store, &*rabbitmq] {
+            assert!(!uses(new).await, "{new}");
+            let switch = ["tenants", "switch-broker", &tenant, "--store", store, "--broker", new];
+            assert!(fail(1, &switch).contains("add --yes"));
+            assert!(uses(old).await, "{old}");
+            run(&[&switch[..], &["--yes"]].concat());
+            assert!(uses(new).await && !uses(old).await, "from {old} to {new}");
+            old = new;
+        }
     })
     .await;
 }
@@ -109,8 +192,8 @@ async fn status_prints_the_command_that_moves_stranded_work() {
         let problem = format!("DEGRADED  1 message in the outbox waits for tenant '{old}'");
         let mut lines = text.lines().skip_while(|line| !line.starts_with(&problem));
         let command = lines.nth(1).expect(&text);
-        let script = format!(r#"postrider() {{ "$0" "$@"; }}; {command}"#);
-        let mut shell = Command::new("sh");
+        let script = format!(r#"postrider() {{ "$0" "$1" "$2" --yes "${{@:3}}"; }}; {command}"#);
+        let mut shell = Command::new("bash");
         shell.args(["-c", &script, env!("CARGO_BIN_EXE_postrider")]).env_remove("POSTRIDER_STORE");
         let output = shell.output().unwrap();
         assert!(output.stdout.starts_with(b"1 sagas and messages reassigned"), "{output:?}");

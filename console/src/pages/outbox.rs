@@ -11,7 +11,6 @@ use axum::{
 use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, Error};
 use postrider_patterns::{
-    Store,
     dead_letters::DeadMessage,
     operations::Proposal,
     outbox::{OutboxStatus, UnpublishedMessage},
@@ -155,18 +154,24 @@ struct Selection {
 }
 
 impl Selection {
-    async fn ids(&self, store: &dyn Store) -> Result<Vec<u64>, Failure> {
-        match self.id {
-            Some(id) => Ok(vec![id]),
-            None if self.all => Ok(UnpublishedMessage::ids(store).await?),
-            None => Err(Failure::invalid("No message is selected.")),
-        }
+    async fn ids(&self, app: &App) -> Result<Vec<u64>, Failure> {
+        let store = app.store()?;
+        let ids = match self.id {
+            Some(id) => vec![id],
+            None if self.all => {
+                app.check_one_tenant().await?;
+                UnpublishedMessage::ids(&*store).await?
+            }
+            None => return Err(Failure::invalid("No message is selected.")),
+        };
+        let Some(tenant) = app.tenant().await? else { return Ok(ids) };
+        Ok(UnpublishedMessage::of_tenant(&*store, ids, &tenant).await?)
     }
 }
 
 async fn publish(State(app): State<App>, Query(it): Query<Selection>) -> Result<Done, Failure> {
     let store = app.store()?;
-    let count = UnpublishedMessage::publish_all(&*store, &it.ids(&*store).await?).await?;
+    let count = UnpublishedMessage::publish_all(&*store, &it.ids(&app).await?).await?;
     let message = format!("Returned {} to the outbox.", plural(count, "message"));
     Ok(Done::new(message, "/outbox"))
 }
@@ -178,15 +183,13 @@ async fn discard(
 ) -> Result<Done, Failure> {
     let store = app.store()?;
     let propose = async {
-        let proposal = match it.id {
-            Some(id) => {
-                let found =
-                    Vec::from_iter(UnpublishedMessage::find(&*store, id).await?.map(|_| id));
-                Proposal::listing(&found).of(found)
-            }
-            None if it.all => Proposal::unpublished(&*store).await?,
-            None => return Err(Failure::invalid("No message is selected.")),
-        };
+        let mut ids = it.ids(&app).await?;
+        if let Some(id) = it.id
+            && UnpublishedMessage::find(&*store, id).await?.is_none()
+        {
+            ids.clear();
+        }
+        let proposal = Proposal::listing(&ids).of(ids);
         let what = plural(proposal.count, "unpublished message");
         let consequence = "A discarded message is deleted, and is never published. Others stay.";
         let mut question =

@@ -111,6 +111,7 @@ async fn drop_tasks(
     it: &Selection,
     ids: Option<&[String]>,
 ) -> Result<u64, Failure> {
+    app.check_own(&it.lane().tenant).await?;
     let propose = async {
         let proposal = Proposal::parked(&ParkedTasks::new(&app.store()?), &it.lane(), ids).await?;
         let button = format!("Drop {}", plural(proposal.count, "parked task"));

@@ -102,7 +102,7 @@ async fn find(
     name: &str,
     others: &[String],
 ) -> Result<(ProjectionStatus, ProjectionKind, u64), Failure> {
-    let catalog = read(ProjectionCatalog::read(&app.store()?)).await?;
+    let catalog = read(ProjectionCatalog::read(&app.own_store().await?)).await?;
     let status = read(catalog.exactly(operation, name)).await?;
     let mut rows = catalog.count_rows(name).await?;
     for view in others {
@@ -123,12 +123,13 @@ async fn skip(
     change: Change,
     Query(Skip { name, position }): Query<Skip>,
 ) -> Result<Done, Failure> {
+    let store = app.own_store().await?;
     let question = format!("Skip the event at position {position} in projection {name}?");
     let consequence = "The projection continues without it, so its views lack the event. The event stays in the store.";
     let question = Question::new(&question, consequence, "Skip event");
     let propose = async { Ok((question, Proposal::listing([position]).of(position))) };
     let position = agreed(&app, &change, propose).await?;
-    let event = Projection::skip(&app.store()?, &name, position).await?;
+    let event = Projection::skip(&store, &name, position).await?;
     let message = format!(
         "Skipped the event at position {position} ({}, version {}). Projection {name} continues within 10 seconds.",
         event.stream, event.version

@@ -98,7 +98,8 @@ struct Selection {
 }
 
 impl Selection {
-    fn schedules(&self, app: &App) -> Result<Schedules, Failure> {
+    async fn schedules(&self, app: &App) -> Result<Schedules, Failure> {
+        app.check_own(&self.tenant).await?;
         Ok(Schedules::new(&app.store()?, self.tenant.clone()))
     }
 
@@ -116,9 +117,10 @@ async fn run(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
+    let schedules = it.schedules(&app).await?;
     let consequence = "It runs once in addition to its ticks, also if it is paused.";
     change.confirm(format!("Run {} now?", it.describe()), consequence, "Run now")?;
-    let id = it.schedules(&app)?.run_now(&it.name).await?;
+    let id = schedules.run_now(&it.name).await?;
     Ok(Done::new(format!("Requested a run of {}, with the ID {id}.", it.describe()), "/schedules"))
 }
 
@@ -127,14 +129,15 @@ async fn pause(
     change: Change,
     Query(it): Query<Selection>,
 ) -> Result<Done, Failure> {
+    let schedules = it.schedules(&app).await?;
     let consequence = "It stops on all instances until you resume it. Its ticks during the pause are not made up.";
     change.confirm(format!("Pause {}?", it.describe()), consequence, "Pause")?;
-    it.schedules(&app)?.pause(&it.name).await?;
+    schedules.pause(&it.name).await?;
     Ok(Done::new(format!("Paused {}.", it.describe()), "/schedules"))
 }
 
 async fn resume(State(app): State<App>, Query(it): Query<Selection>) -> Result<Done, Failure> {
-    it.schedules(&app)?.resume(&it.name).await?;
+    it.schedules(&app).await?.resume(&it.name).await?;
     Ok(Done::new(format!("Resumed {}.", it.describe()), "/schedules"))
 }
 
@@ -145,7 +148,7 @@ async fn remove(
 ) -> Result<Done, Failure> {
     let describe = async {
         let missing = || Failure::not_found(format!("There is no {}.", it.describe()));
-        let info = it.schedules(&app)?.get(&it.name).await?.ok_or_else(missing)?;
+        let info = it.schedules(&app).await?.get(&it.name).await?.ok_or_else(missing)?;
         let consequence = if info.is_set_at_run_time {
             "It is deleted with its task, and does not run again."
         } else {
@@ -160,6 +163,6 @@ async fn remove(
         Ok((question, definition))
     };
     agreed_while(&app, &change, &it.name, describe).await?;
-    it.schedules(&app)?.remove(&it.name).await?;
+    it.schedules(&app).await?.remove(&it.name).await?;
     Ok(Done::new(format!("Removed {}.", it.describe()), "/schedules"))
 }

@@ -14,3 +14,4 @@ mod released_routes;
 mod repairs;
 mod stored;
 mod support;
+mod tenants;

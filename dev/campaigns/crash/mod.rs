@@ -192,7 +192,9 @@ async fn run_with_one_database(test: &'static str, url: &str) {
 async fn run_campaign(campaign: Campaign, servers: &[&str]) {
     let transport = postrider::connect(&campaign.broker).await.expect("a connection");
     let store = retry(async || postrider::store(&campaign.store).await).await;
-    let program = campaign.program;
+    let (program, tenant) = (campaign.program, Tenant::of(&transport));
+    // Two programs share the store of one campaign.
+    retry(async || postrider::store::Tenants::new(&store).add(&tenant).await).await;
 
     let (remaining, _) = watch::channel(CRASHES.to_vec());
     let (stop, _) = watch::channel(false);
@@ -209,7 +211,7 @@ async fn run_campaign(campaign: Campaign, servers: &[&str]) {
     };
     let check = async {
         let (orders, kills) = tokio::join!(place, kill_servers(servers, has_placed));
-        wait_until_finished(&store, program, &Tenant::of(&transport)).await;
+        wait_until_finished(&store, program, &tenant).await;
         let stuck = check_records(&store, program, orders).await;
         wait_for_emails(&store, program, orders - stuck).await;
         wait_for_empty_queues(&*transport).await;

@@ -4,7 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use postrider::{
     Context, ErrorKind, Event, EventBus, HandlerError, Options, RpcServer, Saga, Sagas,
-    SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker, saga::SagaStatus,
+    SubmitOptions, Subscription, Task, Transport, WorkQueue, Worker,
+    saga::SagaStatus,
+    store::{Tenant, Tenants},
 };
 use postrider_testkit::{proxy::FaultProxy, wait::eventually_async};
 use serde::{Deserialize, Serialize};
@@ -154,6 +156,7 @@ async fn a_saga_continues_on_rabbitmq() {
         postgres.close(TIMEOUT).await.unwrap();
 
         let rabbitmq = postrider::connect(&host.program_url()).await.unwrap();
+        Tenants::new(&store).switch_broker(&Tenant::of(&rabbitmq), &rabbitmq).await.unwrap();
         let shipping =
             RpcServer::new("shipping").method_named("ship", |(): (), _| async { Ok(()) });
         let _shipping = shipping.idempotent_with(&store).start(&rabbitmq).await.unwrap();

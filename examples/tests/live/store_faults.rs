@@ -34,7 +34,9 @@ async fn survives(fault: &str, repair: &str, cause: &str) -> Result<(), HandlerE
     let (address, _) = server.rsplit_once('/').expect("a URL with a database");
     let host = address.rsplit(['@', '/']).next().expect("a host");
     let store = format!("postgres://{name}:first@{host}/{name}");
-    let post = Postrider::connect_with_store("memory://", &store).await?;
+    let post =
+        Postrider::new(&(Arc::new(postrider::inmemory::InMemory::connect("memory://")?) as _))
+            .with_store(&postrider::store(&store).await?);
     let service = post.service("rows").task(put);
     let service = service.worker(Put::QUEUE, |it| it.retry(RetryPolicy::never())).start().await?;
 

@@ -42,7 +42,7 @@ impl Runner {
         queue: &str,
     ) -> Result<Running> {
         self.settings.check()?;
-        let memberships = self.join(transport, queue).await;
+        self.admit(transport).await?;
         let (source, options) = (Source::new(transport, queue), self.settings.options());
         let consumer = if self.pause.is_paused() {
             let opener = source.clone();
@@ -50,7 +50,7 @@ impl Runner {
         } else {
             transport.consumer(queue, options).await?
         };
-        Ok(self.spawn(consumer, Some(source), queue).with_memberships(memberships))
+        Ok(self.spawn(consumer, Some(source), queue))
     }
 
     /// Waits for `condition` before it consumes. If that is false, the loop ends.

@@ -13,7 +13,7 @@ use crate::{
     codec::{Codec, Limits},
     io::{ExchangeWatch, InstanceQueue, PublisherMiddleware, SharedQueue},
     message::Naming,
-    store::{Identity, Origin, Tenant},
+    store::Tenant,
 };
 
 /// Options of all patterns on a transport.
@@ -80,8 +80,6 @@ impl Defaults {
 
     /// Replaces the virtual host in the name of the [`Tenant`]. Set it to separate programs on different brokers with equal
     /// virtual hosts, or to keep the stored work of a program that moves to another virtual host. An empty name is ignored.
-    ///
-    /// A tenant with such a name neither takes over the work of in-memory tenants, nor is it taken over.
     pub fn tenant(mut self, name: impl Into<String>) -> Self {
         self.tenant = Some(name.into()).filter(|name| !name.is_empty());
         self
@@ -197,30 +195,17 @@ impl Tenant {
         Self::find(&**transport)
     }
 
+    /// Whether only this process can have the tenant of the transport.
+    pub(crate) fn is_private(transport: &dyn Transport) -> bool {
+        transport.messaging_system() == "memory"
+            && Defaults::find(transport).is_none_or(|it| it.tenant.is_none())
+    }
+
     pub(crate) fn find(transport: &dyn Transport) -> Self {
         let defaults = Defaults::find(transport);
         let name = defaults.and_then(|defaults| defaults.tenant.clone());
         let name = name.unwrap_or_else(|| transport.virtual_host());
         Self::new(&name, defaults.map_or("", |defaults| defaults.naming.prefix()))
-    }
-}
-
-impl Identity {
-    pub(crate) fn of(transport: &dyn Transport) -> Self {
-        let (tenant, env) = (Tenant::find(transport), transport.env().clone());
-        Self { tenant, origin: Origin::of(transport), env }
-    }
-}
-
-impl Origin {
-    pub(crate) fn of(transport: &dyn Transport) -> Self {
-        if Defaults::find(transport).is_some_and(|defaults| defaults.tenant.is_some()) {
-            Self::Explicit
-        } else if transport.messaging_system() == "memory" {
-            Self::Memory
-        } else {
-            Self::Broker
-        }
     }
 }
 

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     error::{HandlerError, codes},
     message::Naming,
-    store::{Identity, Membership, Offer, Store, Work},
+    store::{Store, Use, admit},
     telemetry,
 };
 
@@ -43,8 +43,7 @@ pub(crate) struct Runner {
     pub(crate) store_source: Option<StoreSource>,
     /// The stores of the process, without those of its middleware.
     pub(crate) stores: Vec<Arc<dyn Store>>,
-    /// The name of the lane of a worker's parked tasks.
-    pub(crate) parking_lane: Option<String>,
+
     /// Whether its messages are tasks, which a request may await.
     pub(crate) runs_tasks: bool,
     /// The clock of the times in the headers of copies: that of the store, if the pattern has one.
@@ -106,7 +105,7 @@ impl Runner {
             pause,
             store_source: None,
             stores: Vec::new(),
-            parking_lane: None,
+
             runs_tasks: false,
             clock: transport.env().clone(),
             unhandled: None,
@@ -142,26 +141,14 @@ impl Runner {
         }
     }
 
-    /// Makes the loop a member of its tenant in each of its stores. Call it before the first message is handled.
-    pub(crate) async fn join(
-        &self,
-        transport: &Arc<dyn Transport>,
-        queue: &str,
-    ) -> Vec<Membership> {
-        // Its name does not return after a restart.
-        if self.settings.is_temporary || self.rules.is_temporary {
-            return Vec::new();
-        }
+    /// Checks that each of its stores admits the program. Call it before the first message is handled.
+    pub(crate) async fn admit(&self, transport: &Arc<dyn Transport>) -> postrider_core::Result<()> {
         let mut stores = self.stores.clone();
         stores.extend(self.process.middleware().into_iter().flat_map(|it| it.stores(&[])));
-        let mut memberships = Vec::new();
-        for (index, store) in stores.iter().enumerate() {
-            if !stores[..index].iter().any(|earlier| Arc::ptr_eq(earlier, store)) {
-                let offer = Offer::new(Work::Queue(self.parking_lane.clone()), [queue.to_owned()]);
-                memberships.push(Membership::join(store, Identity::of(&**transport), offer).await);
-            }
+        for store in &stores {
+            admit(store, transport, Use::Write).await?;
         }
-        memberships
+        Ok(())
     }
 
     /// Whether a message has failed so often that it probably crashed its process. Failures in

@@ -9,7 +9,7 @@ use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{Counters, Flush, RunStats};
-use crate::{background::spawn_boxed, store::Membership};
+use crate::background::spawn_boxed;
 
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -24,7 +24,6 @@ pub struct Running {
     stop: CancellationToken,
     abort: CancellationToken,
     task: Option<JoinHandle<()>>,
-    memberships: Vec<Membership>,
     /// Set if it consumes from a broker. The wrapper keeps this type unwind safe.
     transport: Option<AssertUnwindSafe<Arc<dyn Transport>>>,
     /// The results at an early stop.
@@ -133,7 +132,7 @@ impl Running {
             stop: control.stop.clone(),
             abort: control.abort.clone(),
             task: Some(spawn_boxed(consume_loop)),
-            memberships: Vec::new(),
+
             transport: None,
             before_stop: None,
             requests_ended: Arc::default(),
@@ -157,12 +156,6 @@ impl Running {
 
     pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
         self.transport.as_deref().cloned()
-    }
-
-    /// Keeps these until the loop is stopped.
-    pub(crate) fn with_memberships(mut self, memberships: Vec<Membership>) -> Self {
-        self.memberships = memberships;
-        self
     }
 
     pub(crate) fn gauge(&self) -> Gauge {
@@ -244,9 +237,7 @@ impl Running {
             self.abort.cancel();
             let _ended = timeout(ABORT_TIMEOUT, task).await;
         }
-        for membership in &self.memberships {
-            hurry.run_until_cancelled(membership.leave()).await;
-        }
+
         StopReport::new(&self.gauge.counters, before, at_deadline)
     }
 }

@@ -41,7 +41,7 @@ pub(super) struct StreamLock {
 impl StreamLock {
     /// Writers get their turns in the order of their arrival. Cancellation safe.
     pub(super) async fn acquire(store: &Arc<dyn Store>, stream: String) -> Self {
-        let mut own = Self { key: (Arc::as_ptr(store).addr(), stream), guard: None };
+        let mut own = Self { key: (crate::store::identity(store), stream), guard: None };
         let turns = {
             let mut streams = lock(&STREAMS);
             let (turns, writers) = streams.entry(own.key.clone()).or_default();

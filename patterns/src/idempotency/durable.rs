@@ -93,7 +93,7 @@ impl DurableIdempotencyStore {
 
     /// Identifies the store in this process.
     pub(crate) fn store_address(&self) -> usize {
-        Arc::as_ptr(&self.store).addr()
+        crate::store::identity(&self.store)
     }
 
     /// Changes a key. Retries if another server changes it at the same time.

@@ -7,10 +7,13 @@ use postrider_core::{
 };
 
 use super::protect_delay;
-use crate::store::{Changes, IN_MEMORY_HEADER, Origin, Tenant};
+use crate::store::{Changes, Tenant};
 
 /// When the delay of a stored message ends. A header, so that every store keeps it and older relays ignore it.
 const DUE: &str = "postrider-outbox-due";
+
+/// Stored messages can have it.
+const IN_MEMORY: &str = "postrider-outbox-in-memory";
 
 /// Marks an event whose publisher has not declared the exchange, so that the relay does.
 pub(crate) const UNDECLARED: &str = "postrider-outbox-undeclared";
@@ -60,15 +63,13 @@ pub(crate) fn for_outbox(
         envelope.message.headers.set(DUE, HeaderValue::Timestamp(due));
     }
     envelope.check("commit", transport.capabilities())?;
-    if Origin::of(transport) == Origin::Memory {
-        envelope.message.headers.set(IN_MEMORY_HEADER, true);
-    }
+
     Ok(envelope)
 }
 
 /// Removes the headers of the outbox, and shortens the delay by the time that it has waited.
 pub(crate) fn from_outbox(mut envelope: Envelope, env: &Env) -> Envelope {
-    envelope.message.headers.remove(IN_MEMORY_HEADER);
+    envelope.message.headers.remove(IN_MEMORY);
     envelope.message.headers.remove(UNDECLARED);
     if let Some(HeaderValue::Timestamp(due)) = envelope.message.headers.remove(DUE) {
         // The clock of this process may be behind that of the writer.

@@ -181,7 +181,9 @@ impl Deduplicate {
     fn default_keys(&self, stack: &MiddlewareStack) -> Option<DurableIdempotencyStore> {
         let store = stack.default_store().filter(|_| self.takes_default_store())?;
         let mut all = lock(&self.default_keys);
-        if let Some(keys) = all.iter().find(|it| it.store_address() == Arc::as_ptr(store).addr()) {
+        if let Some(keys) =
+            all.iter().find(|it| it.store_address() == crate::store::identity(store))
+        {
             return Some(keys.clone());
         }
         all.push(DurableIdempotencyStore::new(store));

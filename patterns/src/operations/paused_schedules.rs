@@ -13,7 +13,7 @@ use crate::{
 
 const MAX_LISTED: usize = 10;
 
-/// Of the schedules that a tenant has set at run time. No index finds the paused ones, and surveys are frequent.
+/// How many run-time schedules of a tenant are searched. No index finds the paused ones, and surveys are frequent.
 const MAX_READ: usize = 1_000;
 
 pub(super) async fn read(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {

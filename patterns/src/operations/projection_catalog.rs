@@ -31,7 +31,7 @@ pub struct ProjectionCatalog {
     store: Arc<dyn Store>,
     /// Those of entities, by their names.
     kinds: BTreeMap<String, ProjectionKind>,
-    /// The projections with a row for each entity, and what precedes its key in the stream of that.
+    /// The projections with a row for each entity, each with the prefix that turns a key into the name of its stream.
     streams: Vec<(String, String)>,
 }
 

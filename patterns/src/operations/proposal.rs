@@ -6,11 +6,7 @@
 
 use postrider_core::Result;
 
-use crate::{
-    outbox::UnpublishedMessage,
-    store::{Lane, Store},
-    work_queue::ParkedTasks,
-};
+use crate::{store::Lane, work_queue::ParkedTasks};
 
 /// The IDs that a question lists.
 const EXAMPLES: usize = 10;
@@ -55,18 +51,6 @@ impl<T> Proposal<T> {
     /// Returns the target. Call it only after the operator has agreed.
     pub fn confirmed(self) -> T {
         self.target
-    }
-}
-
-impl Proposal<Vec<u64>> {
-    /// Fixes the IDs of all unpublished messages, for [`UnpublishedMessage::discard_all`]. Cancellation safe.
-    ///
-    /// # Errors
-    ///
-    /// The errors of the store.
-    pub async fn unpublished(store: &dyn Store) -> Result<Self> {
-        let ids = UnpublishedMessage::ids(store).await?;
-        Ok(Proposal::listing(&ids).of(ids))
     }
 }
 

@@ -10,8 +10,8 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
     store::{
-        Identity, Lane, Membership, Offer, OutboxQuery, Store, Tenant, Tenants, Work,
-        kinds::OUTBOX, needs_polling, with_clock_of,
+        GuardedStore, Lane, OutboxQuery, Store, Tenant, Tenants, Use, admit, kinds::OUTBOX,
+        needs_polling, with_clock_of,
     },
     work_queue::{Lines, Merger},
 };
@@ -123,14 +123,12 @@ impl OutboxRelay {
     /// [`ErrorKind::Invalid`] if the lease is too short, and the errors of [`Transport::publisher`].
     pub async fn start(self, transport: &Arc<dyn Transport>) -> Result<Running> {
         self.check()?;
-        let offer = Offer { lease: self.lease, ..Offer::new(Work::Outbox, []) };
-        let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
-        let running = self.start_after(transport, Hold::new(Duration::ZERO)).await?;
-        Ok(running.with_memberships(vec![membership]))
+        admit(&self.store, transport, Use::Write).await?;
+        self.start_after(transport, Hold::new(Duration::ZERO)).await
     }
 
     /// As [`start`](Self::start), but if messages are waiting, nothing is published before the hold ends. The caller
-    /// needs a [`Membership`].
+    /// checks that the store admits the program.
     pub(crate) async fn start_after(
         self,
         transport: &Arc<dyn Transport>,
@@ -139,6 +137,8 @@ impl OutboxRelay {
         self.check()?;
         let publisher = transport.publisher(PublisherOptions::default()).await?;
         let (Self { store, lease, may_rest }, tenant) = (self, Tenant::of(transport));
+        // A relay that has started while its broker was down is checked when that answers.
+        let store = GuardedStore::around(&store, transport, false);
         let rests = may_rest && !needs_polling(&*store);
         if !hold.is_released() && !may_have_backlog(&*store, &tenant).await {
             hold.release();

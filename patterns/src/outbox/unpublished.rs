@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{
     Changes, Expected, Item, ItemChange, ItemQuery, Lane, OutboxMessage, QueuedMessage, Store,
-    decode, decode_envelope, encode, kinds::UNPUBLISHED_MESSAGE,
+    Tenant, decode, decode_envelope, encode, kinds::UNPUBLISHED_MESSAGE,
 };
 
 /// The number of messages that are read at once.
@@ -148,6 +148,20 @@ impl UnpublishedMessage {
     /// the errors of the store.
     pub async fn discard(&self, store: &dyn Store) -> Result<()> {
         store.commit(self.deletion()).await
+    }
+
+    /// Returns those of `ids` that belong to a tenant. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn of_tenant(store: &dyn Store, ids: Vec<u64>, tenant: &Tenant) -> Result<Vec<u64>> {
+        let mut own = Vec::new();
+        for id in ids {
+            let lane = store.lane(UNPUBLISHED_MESSAGE, &item_key(id)).await?;
+            own.extend((lane.tenant == *tenant).then_some(id));
+        }
+        Ok(own)
     }
 
     fn deletion(&self) -> Changes {

@@ -54,11 +54,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// # Example: order a subscription that has waiting events
 ///
 /// ```
-/// use std::sync::Arc;
+/// use std::{sync::Arc, time::Duration};
 /// use postrider::{Result, Transport, pubsub::Migration};
 ///
 /// async fn order(transport: &Arc<dyn Transport>) -> Result<u64> {
-///     Migration::new("ledger.accounts", ["account.#"]).ordered_by_key(4).run(transport).await
+///     let migration = Migration::new("ledger.accounts", ["account.#"]).ordered_by_key(4);
+///     migration.wait_for_retries(Duration::from_secs(60)).run(transport).await
 /// }
 /// ```
 #[derive(Debug, Clone)]

@@ -190,10 +190,8 @@ impl InputQueues {
             let runner = Runner::shared(&process, &active_loops, dead_letters, settings);
             running.push(match &begin {
                 Some(begin) => {
-                    let memberships = runner.join(transport, name).await;
-                    runner
-                        .start_after(begin.clone(), transport, name)?
-                        .with_memberships(memberships)
+                    runner.admit(transport).await?;
+                    runner.start_after(begin.clone(), transport, name)?
                 }
                 None => runner.start(transport, name).await?,
             });

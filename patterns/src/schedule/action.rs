@@ -206,7 +206,7 @@ impl<I: Serialize + Send + Sync> Action for StartSaga<I> {
 
     async fn start(&self, clients: &Clients) -> Result<()> {
         let sagas = self.running()?;
-        if !Arc::ptr_eq(&sagas.store(), &clients.store) {
+        if !crate::store::is_same(&sagas.store(), &clients.store) {
             return Err(invalid("the sagas and the scheduler must have the same store"));
         }
         sagas.check_function(&self.name)

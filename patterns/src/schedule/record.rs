@@ -1,6 +1,5 @@
 //! The item of a schedule. Each change expects its version, so only one instance commits a tick.
 
-use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
@@ -115,20 +114,6 @@ impl Record {
     pub(super) fn split_off(&self) -> Self {
         let Self { handled, next, since, is_paused, .. } = *self;
         Self { handled, next, since, is_paused, ..Self::default() }
-    }
-
-    /// Returns the data of a schedule whose `old` item is taken over after the `new` one was stored.
-    ///
-    /// Until the new one has handled a tick, the old one knows which ticks were missed. A pause of either stays.
-    pub(super) fn merge(old: &Item, new: &Item) -> Bytes {
-        let (Ok(old), Ok(current)) = (Self::decode(Some(old)), Self::decode(Some(new))) else {
-            return new.data.clone();
-        };
-        let (is_paused, requested) =
-            (old.is_paused || current.is_paused, current.requested.or(old.requested));
-        let is_unused = current.handled.is_none() && current.last_run.is_none();
-        let kept = if is_unused && old.definition.is_some() { old } else { current };
-        Self { is_paused, requested, ..kept }.put("").data.unwrap_or_default()
     }
 
     /// Puts another definition in force.

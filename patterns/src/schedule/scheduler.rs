@@ -12,9 +12,7 @@ use super::{
     entry::{Entry, Shared, Troubles},
     instance::Instance,
     presence::FasterClocks,
-    record::Record,
     run_time::Runner,
-    slot::qualified,
 };
 use crate::{
     consumer::{
@@ -22,7 +20,7 @@ use crate::{
         StopReport,
     },
     outbox::{Hold, OutboxRelay},
-    store::{Identity, Membership, Offer, Store, StoreFeature, Tenant, Work, with_clock_of},
+    store::{Store, StoreFeature, Tenant, Use, admit, with_clock_of},
 };
 
 /// A store that takes longer does not delay the start.
@@ -133,13 +131,7 @@ impl Scheduler {
         if self.has_run_time_schedules {
             clients.queue().await?;
         }
-        let names = entries.iter().flat_map(|entry| entry.schedule.names()).flat_map(|name| {
-            [Some(name.to_owned()), self.service.as_ref().map(|service| qualified(name, service))]
-        });
-        // No schedule has an empty name.
-        let names = names.flatten().chain(self.has_run_time_schedules.then(String::new));
-        let offer = Offer::new(Work::Schedules(Record::merge), names);
-        let membership = Membership::join(&self.store, Identity::of(&**transport), offer).await;
+        admit(&self.store, transport, Use::Write).await?;
         let relay = (!self.shares_relay).then(|| {
             OutboxRelay::new(&self.store)
                 .resting()
@@ -160,7 +152,13 @@ impl Scheduler {
             env,
         });
         let (mut instance, runner) = (Instance::new(&shared, entries), Runner::new(&shared));
-        if let Ok(Err(error)) = timeout(REGISTER_TIMEOUT, instance.register()).await
+        let registering = async {
+            instance.register().await?;
+            OptionFuture::from(self.has_run_time_schedules.then(|| runner.register()))
+                .await
+                .transpose()
+        };
+        if let Ok(Err(error)) = timeout(REGISTER_TIMEOUT, registering).await
             && !error.is_retryable()
         {
             return Err(error);
@@ -176,7 +174,7 @@ impl Scheduler {
             instance.leave().await;
         };
         let ticks = Running::spawn("schedules", counters, None, &control, task);
-        Ok(RunningScheduler { ticks, relay, membership, schedules, troubles })
+        Ok(RunningScheduler { ticks, relay, schedules, troubles })
     }
 }
 
@@ -186,7 +184,6 @@ impl Scheduler {
 pub struct RunningScheduler {
     ticks: Running,
     relay: Option<Running>,
-    membership: Membership,
     schedules: Schedules,
     troubles: [Troubles; 2],
 }
@@ -213,9 +210,7 @@ impl RunningScheduler {
 
     pub(crate) async fn stop_or(self, deadline: Duration, hurry: &CancellationToken) -> StopReport {
         let relay = OptionFuture::from(self.relay.map(|it| it.stop_or(deadline, hurry)));
-        let report = tokio::join!(self.ticks.stop_or(deadline, hurry), relay).0;
-        hurry.run_until_cancelled(self.membership.leave()).await;
-        report
+        tokio::join!(self.ticks.stop_or(deadline, hurry), relay).0
     }
 
     pub(crate) fn gauges(&self) -> Vec<Gauge> {

@@ -57,7 +57,7 @@ impl Keyring {
     #[must_use]
     pub fn new(keys: &Keys, store: &Arc<dyn Store>) -> Self {
         let subjects = keys.store.as_ref().unwrap_or(store);
-        Self::of(keys, subjects, !Arc::ptr_eq(subjects, store))
+        Self::of(keys, subjects, !crate::store::is_same(subjects, store))
     }
 
     /// For the client, which may have no store of its own.

@@ -155,7 +155,7 @@ impl Inventory {
 }
 
 fn contains(stores: &[Arc<dyn Store>], store: &Arc<dyn Store>) -> bool {
-    stores.iter().any(|it| Arc::ptr_eq(it, store))
+    stores.iter().any(|it| crate::store::is_same(it, store))
 }
 
 fn loops_of(part: &RunningPart) -> impl Iterator<Item = (String, Gauge)> {

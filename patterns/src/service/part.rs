@@ -90,7 +90,7 @@ pub(super) fn share_relays(parts: &mut [Box<dyn Part>], transport: &Arc<dyn Tran
     let mut relayed = Vec::<(Arc<dyn Store>, Tenant)>::new();
     for part in parts {
         let Some((store, tenant)) = part.relayed_outbox(transport) else { continue };
-        if relayed.iter().any(|it| Arc::ptr_eq(&it.0, &store) && it.1 == tenant) {
+        if relayed.iter().any(|it| crate::store::is_same(&it.0, &store) && it.1 == tenant) {
             part.share_relay();
         }
         relayed.push((store, tenant));

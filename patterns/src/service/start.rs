@@ -24,7 +24,6 @@ use crate::{
     background::spawn_boxed,
     consumer::{Defaults, Ledger},
     outbox::ServiceStart,
-    store::{Origin, needs_polling},
 };
 
 /// How long a part may go on starting after a signal. It may have handlers already, which dropping it would abort.
@@ -155,14 +154,7 @@ impl Service {
             None => return Ok(running),
         }
         tracing::info!(service = name, broker = transport.url(), "service started");
-        if Origin::of(&*transport) == Origin::Memory && stores.iter().any(|it| needs_polling(&**it))
-        {
-            tracing::warn!(
-                service = name,
-                "the store is durable, but the broker is in memory, so waiting and delayed messages are lost when the process \
-                 ends; use one `sqlite:` or `postgres://` URL for both"
-            );
-        }
+
         #[cfg(feature = "admin")]
         let running = match listener {
             Some(listener) => running.with_admin(listener),

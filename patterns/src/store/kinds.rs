@@ -144,10 +144,13 @@ pub(crate) const TENANT_RELAY: &str = "postrider.relay/";
 /// When an instance last offered to run the work of a lane.
 pub(crate) const PRESENCE: &str = "postrider.presence";
 
-/// A part of an in-memory tenant, by its tenant and ID, or the mark of any other tenant. It is due when its lease ends.
+/// One item with an empty key: the tenants that may use the store, with their brokers.
+pub(crate) const ROSTER: &str = "postrider.tenants";
+
+/// Marks a tenant of a store that has no [`ROSTER`] yet. The key begins with the tenant.
 pub(crate) const MEMBER: &str = "postrider.member";
 
-/// The tenant that has taken over the work of another, by the name of that one. It has an owner unless an operator did that.
+/// The tenant that has taken over the work of another, by the name of that one.
 pub(crate) const SUCCESSOR: &str = "postrider.successor";
 
 /// Written regularly to check that the store accepts changes, by the name of the service.

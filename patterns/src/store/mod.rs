@@ -35,6 +35,7 @@
 //! # }
 //! ```
 
+mod admission;
 mod changes;
 mod clock;
 mod duty;
@@ -45,7 +46,7 @@ mod in_memory;
 mod item;
 pub(crate) mod kinds;
 mod lease;
-mod members;
+
 mod message;
 mod outbox_backlog;
 mod outlook;
@@ -56,13 +57,13 @@ mod search;
 mod stall;
 pub(crate) mod step_saves;
 mod stranded;
-mod takeover;
+
 mod tally;
 mod tenant;
 mod tenants;
 mod unattended;
 
-use std::{any::Any, fmt, time::Duration};
+use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -91,25 +92,9 @@ pub use self::search::{Position, Selection};
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
 #[doc(hidden)]
-pub use self::step_saves::Reach;
-pub(crate) use self::{
-    changes::BATCH,
-    clock::{is_ahead, with_clock_of},
-    duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
-    envelope::{decode, decode_envelope, encode},
-    finder::{Finder, read_cursor, write_cursor},
-    lease::Lease,
-    outbox_backlog::outbox_backlog,
-    pages::{Pages, Scan, visit_items},
-    stall::{lease_holds_until, leases_end},
-    step_saves::Aftermath,
-    stranded::stranded,
-    takeover::{IN_MEMORY_HEADER, Identity, Membership, Offer, Origin, Work},
-    tally::{Counting, sagas_up_to_many},
-    tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
-    unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
-};
+pub use self::{admission::GuardedStore, step_saves::Reach};
 pub use self::{
+    admission::TenantScope,
     changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
     envelope::encode_envelope,
     event::{EventQuery, EventRecord, StoredEvent, check_stream},
@@ -122,6 +107,23 @@ pub use self::{
     search::ItemSearch,
     tenant::{Backlog, Lane, Tenant},
     tenants::{TenantInfo, Tenants},
+};
+pub(crate) use self::{
+    admission::{Use, admit},
+    changes::BATCH,
+    clock::{is_ahead, with_clock_of},
+    duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
+    envelope::{decode, decode_envelope, encode},
+    finder::{Finder, read_cursor, write_cursor},
+    lease::Lease,
+    outbox_backlog::outbox_backlog,
+    pages::{Pages, Scan, visit_items},
+    stall::{lease_holds_until, leases_end},
+    step_saves::Aftermath,
+    stranded::stranded,
+    tally::{Counting, sagas_up_to_many},
+    tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
+    unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
 };
 #[doc(hidden)]
 pub use crate::background::stalls::mark_call;
@@ -143,6 +145,15 @@ pub enum StoreFeature {
 /// Whether other processes can change the store without a notification. Otherwise it is in the memory of this one.
 pub(crate) fn needs_polling(store: &dyn Store) -> bool {
     store.poll_interval(kinds::OUTBOX) != Duration::MAX
+}
+
+/// Returns a number that is the same for a store and for the guards around it.
+pub(crate) fn identity(store: &Arc<dyn Store>) -> usize {
+    Arc::as_ptr(store.guard().map_or(store, GuardedStore::inner)).addr()
+}
+
+pub(crate) fn is_same(one: &Arc<dyn Store>, other: &Arc<dyn Store>) -> bool {
+    identity(one) == identity(other)
 }
 
 /// Durable state of patterns.
@@ -326,6 +337,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Lets a broker in the same database create items. A wrapper must not forward it, because they would bypass it.
     #[doc(hidden)]
     fn database_id(&self) -> Option<DatabaseId> {
+        None
+    }
+
+    #[doc(hidden)]
+    fn guard(&self) -> Option<&GuardedStore> {
         None
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Its name is the virtual host, such as `/` or `billing`, followed by `:` and the prefix if there is one. The host of the
 /// broker is no part of it, because it differs between the nodes of a cluster.
 ///
-/// A program takes over the work that it has left under an in-memory broker of another name; see `docs/tenants.md`.
+/// A durable store admits its first tenant, and others only after [`Tenants::add`](super::Tenants::add).
 ///
 /// [`Tenant::of`] returns the tenant of a transport. The default is [no tenant](Self::is_none).
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -52,8 +52,17 @@ impl Tenant {
         (tenant.replace("%2F", "/").replace("%25", "%").into(), name)
     }
 
-    pub(super) fn prefix(&self) -> &str {
+    /// The prefix of its queues and exchanges.
+    #[must_use]
+    pub fn prefix(&self) -> &str {
         self.0.split_once(':').map_or("", |(_, prefix)| prefix)
+    }
+
+    /// For the tools: returns the virtual host, or the name that replaces it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn host(&self) -> String {
+        self.0.split(':').next().unwrap_or_default().replace("%3A", ":").replace("%25", "%")
     }
 
     /// Whether the addresses of both tenants mean the same queues and exchanges.

@@ -4,15 +4,13 @@ use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
-use uuid::Uuid;
 
 use super::{
     Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Reporter, Store, StoreFeature,
-    Tenant, decode, encode, is_ahead,
-    kinds::{
-        MEMBER, PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR,
-    },
-    members::{Member, Members, has_unknown_parts},
+    Tenant,
+    admission::Roster,
+    decode, encode, is_ahead,
+    kinds::{PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR},
     stranded::{is_defined_schedule, with_schedulers},
     with_clock_of,
 };
@@ -73,7 +71,7 @@ pub struct TenantInfo {
     pub schedules: u64,
     /// When a relay, the sagas or a worker with limits of this tenant last ran, to 20 seconds. `None` if they never have.
     pub last_seen: Option<DateTime<Utc>>,
-    /// Whether the tenant has run within the last minute. One on an in-memory broker stops running with its last part.
+    /// Whether the tenant has run within the last minute.
     pub is_running: bool,
 }
 
@@ -85,9 +83,6 @@ pub(crate) struct Presence {
     pub(crate) lane: Lane,
     pub(crate) first_seen: DateTime<Utc>,
     pub(crate) last_seen: DateTime<Utc>,
-    /// Whether all of these instances were [members](super::members). Stored records can lack this field.
-    #[serde(default)]
-    pub(crate) has_members: bool,
 }
 
 impl Presence {
@@ -110,6 +105,10 @@ impl Tenants {
         Self { store: Arc::clone(store), env: with_clock_of(store, &store.env()) }
     }
 
+    pub(super) const fn store(&self) -> &Arc<dyn Store> {
+        &self.store
+    }
+
     /// Sets the clock for a store without one, for example that of a transport.
     #[must_use]
     pub fn with_env(mut self, env: &Env) -> Self {
@@ -117,7 +116,7 @@ impl Tenants {
         self
     }
 
-    /// Returns the tenants that have stored work or have run, in the order of their names. Cancellation safe.
+    /// Returns the tenants that are [admitted](Self::admitted) or have stored work, in the order of their names. Cancellation safe.
     ///
     /// # Errors
     ///
@@ -153,16 +152,15 @@ impl Tenants {
                 tenants.entry(tenant).or_default().is_running = true;
             }
         }
-        for (tenant, members) in Members::read_all(&*self.store).await? {
-            let Some(info) = tenants.get_mut(&tenant) else { continue };
-            let is_known = members.is_in_memory() && !has_unknown_parts(&tenant, &presences);
-            info.is_running &= !(is_known && members.0.iter().all(Member::has_stopped));
-            info.is_running |= members.0.iter().any(|member| member.is_running(now));
+        for tenant in
+            Roster::stored(&*self.store).await?.into_iter().flat_map(|it| it.tenants.into_keys())
+        {
+            tenants.entry(tenant).or_default();
         }
         Ok(tenants.into_iter().map(|(tenant, info)| TenantInfo { tenant, ..info }).collect())
     }
 
-    /// Gives the sagas, messages and idempotency keys of `from` to `to`, and forgets that `from` has run. Returns the
+    /// Gives the sagas, messages and idempotency keys of `from` to `to`, and admits `to` in its place. Returns the
     /// number of moved sagas and messages, including finished sagas and unpublished messages.
     ///
     /// Schedules move too, and are not counted. If `to` has a schedule with the same name, that one stays, and the other is deleted.
@@ -179,43 +177,30 @@ impl Tenants {
             let reason = "the new tenant must have a name, and differ from the old one";
             return Err(Error::new(ErrorKind::Invalid, "reassign", reason));
         }
+        self.replace(from, to).await?;
         // First, so that the moved work finds the idempotency keys of `from`.
-        let mut changes = self.succeed(from, to, None, Expected::Any).await?;
-        for member in Members::read(&*self.store, from).await?.0 {
-            changes = changes.item(ItemChange::delete(MEMBER, member.item.key));
-        }
+        let changes = self.succeed(from, to).await?;
         self.store.commit(changes.and(self.forget(from, to).await?)).await?;
         self.store.reassign(from, to).await
     }
 
     /// Returns the changes that let `to` see the idempotency keys and stored tasks of `from`, and of its predecessors.
-    ///
-    /// `member` is the part that takes them over, unless an operator does. `expected` applies to the successor of `from`.
-    pub(super) async fn succeed(
-        &self,
-        from: &Tenant,
-        to: &Tenant,
-        member: Option<Uuid>,
-        expected: Expected,
-    ) -> Result<Changes> {
-        let put = |old: &str, owner| ItemChange {
-            owner,
-            ..ItemChange::put(SUCCESSOR, old, to.to_string())
-        };
+    async fn succeed(&self, from: &Tenant, to: &Tenant) -> Result<Changes> {
+        let put = |old: &str| ItemChange::put(SUCCESSOR, old, to.to_string());
         let mut changes = Changes::new().item(ItemChange::delete(SUCCESSOR, to.as_str()));
         if !from.is_none() {
-            changes = changes.item(put(from.as_str(), member).expect(expected));
+            changes = changes.item(put(from.as_str()));
         }
         for earlier in self.store.items(&ItemQuery::new(SUCCESSOR, usize::MAX)).await? {
             if earlier.data == from.as_str() && earlier.key != to.as_str() {
-                changes = changes.item(put(&earlier.key, earlier.owner));
+                changes = changes.item(put(&earlier.key));
             }
         }
         Ok(changes)
     }
 
     /// Returns the changes that delete the presences of `from`, and give its schedules to `to`.
-    pub(super) async fn forget(&self, from: &Tenant, to: &Tenant) -> Result<Changes> {
+    async fn forget(&self, from: &Tenant, to: &Tenant) -> Result<Changes> {
         let mut changes = Changes::new();
         for presence in self.presences().await? {
             if presence.lane.tenant == *from {
@@ -299,9 +284,9 @@ impl Tenants {
         for lane in lanes {
             let earlier = known.iter().find(|known| known.kind == kind && known.lane == *lane);
             let first_seen = earlier.map_or(now, |earlier| earlier.first_seen.min(now));
-            let has_members = earlier.is_none_or(|earlier| earlier.has_members);
+
             let (kind, lane) = (kind.to_owned(), lane.clone());
-            let presence = Presence { kind, lane, first_seen, last_seen: now, has_members };
+            let presence = Presence { kind, lane, first_seen, last_seen: now };
             changes = changes.item(ItemChange::put(PRESENCE, presence.key(), encode(&presence)?));
         }
         self.store.commit(changes).await

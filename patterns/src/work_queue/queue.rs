@@ -480,6 +480,9 @@ impl WorkQueueBuilder {
     /// [`ErrorKind::Unsupported`] if the transport lacks a capability, and errors of [`Transport::publisher`].
     pub async fn connect(self) -> Result<WorkQueue> {
         Need::WORK_QUEUE.check(&*self.transport)?;
+        if let Some(store) = &self.store {
+            crate::store::admit(store, &self.transport, crate::store::Use::Read).await?;
+        }
         let mut publisher = TtlPublisher::open(&self.transport, &self.clock()).await?;
         if let Some(store) = self.store.as_ref().filter(|_| self.has_middleware()) {
             publisher = stored::CopyKeeper::around(publisher, store, self.transport.env());

@@ -535,7 +535,7 @@ impl Worker {
         let clock = process.clock.clone();
         let process = Limited { inner: process, limiter };
         let mut runner = Runner::new(process, dead_letters, self.settings);
-        (runner.stores, runner.parking_lane) = (stores.collect(), Some(self.queue));
+        runner.stores = stores.collect();
         (runner.runs_tasks, runner.clock) = (true, clock);
         runner.set_aside_unhandled(naming, &queue, self.queue_limits.delivery_limit);
         if let Some(limiting) = limiting {

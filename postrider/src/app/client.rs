@@ -14,6 +14,7 @@ use crate::{
     connect::Options,
     saga::{RunningSagas, SagaClient, SagaId, SagaInput, SagaRef, SagasHandle, StepCommit},
     service::connect_until_signal,
+    store::GuardedStore,
     work_queue::WorkQueueBuilder,
 };
 
@@ -122,7 +123,8 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`connect`](crate::connect()) and [`store`](crate::store()), which describe the URLs.
+    /// As [`connect`](crate::connect()) and [`store`](crate::store()), which describe the URLs. [`ErrorKind::Mismatch`] if the store belongs to
+    /// another [tenant](crate::store::Tenant) or broker, and [`ErrorKind::Invalid`] for a durable store with the broker `memory://`.
     pub async fn connect_with_store(broker: &str, store: &str) -> Result<Self> {
         Self::connect_both(broker, store, Options::default()).await
     }
@@ -130,8 +132,16 @@ impl Postrider {
     async fn connect_both(broker: &str, store: &str, options: Options) -> Result<Self> {
         // Around both, so that a signal between them is not missed.
         let connecting = async {
-            let store = crate::open::open(store, &options).await?;
-            Ok(Self::new(&crate::connect::open(broker, options).await?).with_store(&store))
+            let opened = crate::open::open(store, &options).await?;
+            let post = Self::new(&crate::connect::open(broker, options).await?);
+            let guarded = GuardedStore::around(&opened, post.transport(), broker == store);
+            // After an error of the store, its first use checks again.
+            if let Err(error) = GuardedStore::check_now(&*guarded, true).await
+                && matches!(error.kind(), ErrorKind::Mismatch | ErrorKind::Invalid)
+            {
+                return Err(error);
+            }
+            Ok(post.with_guarded(guarded))
         };
         connect_until_signal(Box::pin(connecting)).await
     }
@@ -163,10 +173,17 @@ impl Postrider {
     }
 
     /// Sets the store, also for the work queue. Earlier clones do not change.
+    ///
+    /// If a durable store does not [admit](crate::store::Tenants::add) the tenant or the broker of this client, each use of it fails.
     #[must_use]
-    pub fn with_store(mut self, store: &Arc<dyn Store>) -> Self {
+    pub fn with_store(self, store: &Arc<dyn Store>) -> Self {
+        let guarded = GuardedStore::around(store, self.transport(), false);
+        self.with_guarded(guarded)
+    }
+
+    fn with_guarded(mut self, store: Arc<dyn Store>) -> Self {
         let clients = Arc::make_mut(&mut self.clients);
-        clients.store = Some(Arc::clone(store));
+        clients.store = Some(store);
         (
             clients.work_queue,
             clients.outbox_queue,

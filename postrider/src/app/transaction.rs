@@ -257,6 +257,7 @@ impl InTransaction<'_> {
     pub async fn apply(self, changes: Changes) -> Result<()> {
         let address = self.address();
         let Self { post, transaction } = self;
+        crate::store::GuardedStore::check_now(&**post.store()?, false).await?;
         Joins::apply(post.store()?, address, changes, |changes| transaction.apply(post, changes))
             .await
     }

@@ -14,6 +14,8 @@ mod mistakes;
 mod prefetch;
 mod repeats;
 mod sagas;
+#[cfg(feature = "sqlite")]
+mod tenants;
 
 async fn connect() -> postrider::Postrider {
     postrider::Postrider::connect_with_store("memory://", "memory:").await.unwrap()

@@ -19,7 +19,7 @@ use super::{
     connection::{StoreOption, UsageError},
     output::{self, table},
     services::Services,
-    tenants::TenantOption,
+    tenant_option,
 };
 use crate::Result;
 
@@ -58,8 +58,9 @@ pub(crate) struct Arguments {
     services: Services,
     #[command(flatten)]
     store: StoreOption,
-    #[command(flatten)]
-    tenant: TenantOption,
+    /// Only this tenant: a virtual host, such as /, followed by : and the prefix if there is one
+    #[arg(long)]
+    tenant: Option<String>,
 }
 
 pub(crate) async fn run(arguments: Arguments) -> Result<String> {
@@ -83,7 +84,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     }
     let store = if no_store { None } else { Some(store.open().await?) };
     let counting = services.with(async move |transport, _| {
-        let (fleet, tenant) = (Fleet::new(transport), tenant.get());
+        let (fleet, tenant) = (Fleet::new(transport), tenant.as_deref().map(tenant_option::parse));
         let due = due.then(|| only.into_iter().collect());
         let activity = recent.map(|seconds| Activity::new(Duration::from_secs(seconds)));
         let mut counter = Counter {

@@ -10,6 +10,7 @@ use super::{
     connection::StoreOption,
     consent::Consent,
     output::{self, table},
+    tenant_option,
 };
 use crate::Result;
 
@@ -74,6 +75,9 @@ enum Command {
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
     let store = store.open().await?;
+    if !matches!(command, Command::List { .. } | Command::Rows(_)) {
+        tenant_option::check_broker(&store).await?;
+    }
     match command {
         Command::List { json: true } => output::json(&Projection::list(&store).await?),
         Command::List { json: false } => {

@@ -15,13 +15,14 @@ mod reader;
 mod rows;
 mod store;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use postrider::{
     Store, Transport,
     operations::{Proposal, explain},
+    store::Tenants,
     transport_sqlite::snapshot::Snapshot,
 };
 
@@ -83,7 +84,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     }
     rows::check_tables(source.file.connection())?;
     store.clone().migrate().await?;
-    let store = store.open().await?;
+    let store = store.open_any().await?;
     // Even without queues, the broker must be able to take the messages in the store.
     let transport = if broker.is_local() {
         None
@@ -91,12 +92,34 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
         broker.clone().migrate().await?;
         Some(broker.connect().await?)
     };
-    let moved = relocate(source, &url, &*store, transport.as_deref(), on_difference, consent).await;
+    let was_broker = !source.topology.queues.is_empty();
+    let moved = async {
+        let output =
+            relocate(source, &url, &*store, transport.as_deref(), on_difference, consent).await?;
+        if let Some(transport) = &transport {
+            record_broker(&Tenants::new(&store), transport, was_broker).await?;
+        }
+        Ok(output)
+    };
+    let moved = moved.await;
     if let Some(transport) = transport {
         // All that counts was confirmed before.
         let _late = transport.close(CLOSE_TIMEOUT).await;
     }
     moved
+}
+
+/// Keeps a program on another broker from coming first. If the file was only a store, each of its tenants may have another broker.
+async fn record_broker(
+    tenants: &Tenants,
+    transport: &Arc<dyn Transport>,
+    was_broker: bool,
+) -> Result<()> {
+    let admitted = tenants.admitted().await?;
+    for tenant in admitted.iter().filter(|_| was_broker || admitted.len() == 1) {
+        tenants.switch_broker(tenant, transport).await?;
+    }
+    Ok(())
 }
 
 async fn relocate(

@@ -85,9 +85,11 @@ impl Table {
     /// Returns the query for the rows that are copied. `prefix` is that of the table in its database.
     pub(super) fn select(&self, prefix: &str) -> String {
         let all = format!("select {} from {prefix}{}", self.column_names(), self.name);
-        // Only SQLite needs the record of its clock.
+        // Only SQLite needs the record of its clock. The list of tenants names the old broker, so a new one is written after the copy.
         match self.name {
-            "items" => format!("{all} where {NOT_OF_MOVE} and kind <> 'postrider.clock'"),
+            "items" => format!(
+                "{all} where {NOT_OF_MOVE} and kind not in ('postrider.clock', 'postrider.tenants')"
+            ),
             _ => all,
         }
     }

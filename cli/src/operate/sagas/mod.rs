@@ -21,6 +21,8 @@ use super::{
     changes,
     connection::StoreOption,
     output::{self, name, printable, short, table},
+    services::Services,
+    tenant_option::TenantOption,
 };
 use crate::Result;
 
@@ -30,6 +32,8 @@ const TIME: &str = "%Y-%m-%d %H:%M:%S";
 pub(crate) struct Arguments {
     #[command(flatten)]
     store: StoreOption,
+    #[command(flatten)]
+    tenant: TenantOption,
     #[command(flatten)]
     ids: AbbreviationOption,
     #[command(subcommand)]
@@ -76,14 +80,18 @@ struct Filter {
 }
 
 pub(crate) async fn run(
-    Arguments { store, ids, command }: Arguments,
+    Arguments { store, tenant, ids, command }: Arguments,
     record: Option<&ChangeRecord>,
 ) -> Result<String> {
     if let Command::Repair(repair) = &command {
         repair.check()?;
     }
     let store = store.open().await?;
-    let sagas = SagaClient::new(&store);
+    let tenant = match command {
+        Command::Repair(_) => tenant.for_change(&store, Services::of_environment()).await?,
+        _ => tenant.or_all(&store, Services::of_environment()).await?,
+    };
+    let sagas = tenant.into_iter().fold(SagaClient::new(&store), SagaClient::of_tenant);
     match command {
         Command::List(filter) => list(&sagas, filter).await,
         Command::Show { saga, json } => {

@@ -16,7 +16,8 @@ use super::{
     connection::StoreOption,
     consent::Consent,
     output::{self, printable, short, table},
-    tenants::TenantOption,
+    services::Services,
+    tenant_option::TenantOption,
 };
 use crate::Result;
 
@@ -74,15 +75,18 @@ struct Paging {
 
 pub(crate) async fn run(Arguments { store, tenant, json, command }: Arguments) -> Result<String> {
     let store = store.open().await?;
+    let services = Services::of_environment();
     let (name, consent) = match command {
-        Command::List(paging) => return list_all(&store, tenant.get(), &paging, json).await,
-        Command::Set(set) => return set.run(&store, tenant.get(), json).await,
+        Command::List(paging) => {
+            return list_all(&store, tenant.or_all(&store, services).await?, &paging, json).await;
+        }
+        Command::Set(set) => return set.run(&store, tenant.named(), json).await,
         Command::Run(ref it) | Command::Pause(ref it) | Command::Resume(ref it) => {
             (&it.name, Consent::default())
         }
         Command::Remove { ref schedule, consent } => (&schedule.name, consent),
     };
-    let schedules = find(&store, tenant.get(), name).await?;
+    let schedules = find(&store, tenant.for_change(&store, services).await?, name).await?;
     let (done, run_id) = match command {
         Command::Run(_) => {
             let id = schedules.run_now(name).await?;

@@ -21,7 +21,8 @@ use super::{
     changes,
     connection::StoreOption,
     output::{self, printable, short, table},
-    tenants::TenantOption,
+    services::Services,
+    tenant_option::TenantOption,
 };
 use crate::Result;
 
@@ -88,8 +89,11 @@ pub(crate) async fn run(
         repair.check()?;
     }
     let store = store.open().await?;
-    let tasks = Tasks::new(&store);
-    let tasks = tenant.get().into_iter().fold(tasks, Tasks::of_tenant);
+    let tenant = match &command {
+        Command::Repair(repair) => tenant.for_change(&store, repair.services()).await?,
+        _ => tenant.or_all(&store, Services::of_environment()).await?,
+    };
+    let tasks = tenant.clone().into_iter().fold(Tasks::new(&store), Tasks::of_tenant);
     match command {
         Command::List(filter) => list(&tasks, filter, json).await,
         Command::Status { id } => {
@@ -114,7 +118,7 @@ pub(crate) async fn run(
             }
             result(&task, wait)
         }
-        Command::Repair(repair) => repair.run(tasks, tenant.get(), json, record).await,
+        Command::Repair(repair) => repair.run(&store, tenant, json, record).await,
     }
 }
 

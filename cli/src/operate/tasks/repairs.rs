@@ -1,8 +1,10 @@
 //! The commands that change one stored task, or a selection.
 
+use std::sync::Arc;
+
 use clap::{ArgGroup, Args, Subcommand};
 use postrider::{
-    CancelOutcome, ChangeOutcome, StoredStatus, TaskInfo, Tasks,
+    CancelOutcome, ChangeOutcome, Store, StoredStatus, TaskInfo, Tasks,
     operations::{ChangeRecord, Proposal, TaskRepair},
     store::Tenant,
     work_queue::PayloadEdit,
@@ -22,6 +24,7 @@ use crate::{
         consent::Consent,
         output,
         services::Services,
+        tenant_option,
     },
 };
 
@@ -81,6 +84,15 @@ fn parse_payload(text: &str) -> std::result::Result<PayloadEdit, String> {
 }
 
 impl Repair {
+    pub(super) fn services(&self) -> Services {
+        match self {
+            Self::Cancel(_) => Services::of_environment(),
+            Self::RunNow(target)
+            | Self::Reschedule { target, .. }
+            | Self::Replace { target, .. } => target.services.clone(),
+        }
+    }
+
     /// Fails for the wrong arguments that clap cannot detect.
     pub(super) fn check(&self) -> Result<()> {
         let target = match self {
@@ -94,11 +106,12 @@ impl Repair {
 
     pub(super) async fn run(
         self,
-        tasks: Tasks,
+        store: &Arc<dyn Store>,
         tenant: Option<Tenant>,
         json: bool,
         record: Option<&ChangeRecord>,
     ) -> Result<String> {
+        let tasks = tenant.clone().into_iter().fold(Tasks::new(store), Tasks::of_tenant);
         let (Published { target, services }, verb, repair) = match self {
             Self::Cancel(target) => {
                 return target.run(&tasks, "cancel", &TaskRepair::Cancel, json, record).await;
@@ -114,6 +127,8 @@ impl Repair {
             return target.run(&tasks, verb, &repair, json, record).await;
         }
         let published = services.with(async |transport, _| {
+            // Also with `--tenant`, no task may go to a foreign broker.
+            let transport = &tenant_option::identify(store, transport).await?;
             let tasks =
                 tenant.into_iter().fold(tasks.on(transport).of_all_tenants(), Tasks::of_tenant);
             target.run(&tasks, verb, &repair, json, record).await
@@ -135,7 +150,10 @@ impl Target {
         let Some(id) = id else {
             let selection =
                 tasks.select(&repair.narrow(conditions.query())).await?.first(bulk.max());
-            let warnings = selection.preview(repair).await?.warnings();
+            let mut warnings = selection.preview(repair).await?.warnings();
+            if matches!(repair, TaskRepair::Edit(_)) && !bulk.consent.is_given() {
+                warnings.push("the old payloads and any checkpoints are not kept".to_owned());
+            }
             let proposal = Proposal::listing(selection.ids()).with_warnings(warnings).of(selection);
             return bulk
                 .run(verb, proposal, 0, record, async |selection, options| {

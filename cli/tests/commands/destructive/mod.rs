@@ -16,13 +16,13 @@ const READING: &str = "asyncapi, backlog, changes, completions, dead-letters gro
     tenants list, topology export, topology plan, unhandled count";
 
 /// They change something, and lose neither work nor data. The console asks in its pages.
-const KEEPING: &str = "call, console, forget, keys new, keys rewrap, messages publish, migrate, new, pause, publish, \
+const KEEPING: &str = "call, console, keys new, keys rewrap, messages publish, migrate, new, pause, publish, \
     restore declare, restore dismiss, restore repair, resume, sagas dismiss, sagas pause, sagas rerun, sagas restart, \
     sagas resume, sagas retry, sagas signal, schedules pause, schedules resume, schedules run, submit, tasks reschedule, \
-    tasks run-now, tenants reassign, topology migrate, unhandled requeue";
+    tasks run-now, tenants add, topology migrate, unhandled requeue";
 
-/// `move --restart` needs a server, so the tests of `move` check it.
-const CHECKED_ELSEWHERE: &str = "move";
+/// They need a second broker or a service that has stopped, so their own tests check them.
+const CHECKED_ELSEWHERE: [&str; 3] = ["forget", "move", "tenants switch-broker"];
 
 /// The others: each command with arguments for the [`World`], and a part of its question. `+` stands for the broker.
 const DESTRUCTIVE: &[(&str, &str, &str)] = &[
@@ -52,6 +52,7 @@ const DESTRUCTIVE: &[(&str, &str, &str)] = &[
     ("tasks cancel", "--containing 7 --type remind", "1 selected (b)"),
     ("topology remove", "retired --discard +", "1 waiting messages and 0 delayed"),
     ("unhandled drop", "spare --all +", "1 messages of 'spare'"),
+    ("tenants reassign", "/ new --force", "the tenant '/' by 'new'"),
 ];
 
 /// Adds the help of each command below `path` that has no subcommands.
@@ -72,14 +73,18 @@ fn collect_helps(path: &[&str], helps: &mut BTreeMap<String, String>) {
 fn each_command_is_classified() {
     let mut helps = BTreeMap::new();
     collect_helps(&[], &mut helps);
-    let destructive = DESTRUCTIVE.iter().map(|(command, ..)| *command).chain([CHECKED_ELSEWHERE]);
+    let destructive = DESTRUCTIVE.iter().map(|(command, ..)| *command).chain(CHECKED_ELSEWHERE);
     let mut destructive: Vec<_> = destructive.collect();
     destructive.sort_unstable();
     destructive.dedup();
     let harmless: Vec<_> = READING.split(", ").chain(KEEPING.split(", ")).collect();
     let mut all = [&harmless[..], &destructive].concat();
     all.sort_unstable();
-    assert_eq!(Vec::from_iter(helps.keys()), all, "put each command into one list of this test");
+    assert_eq!(
+        helps.keys().collect::<Vec<_>>(),
+        all,
+        "put each command into one list of this test"
+    );
 
     for command in READING.split(", ") {
         assert!(!helps[command].contains("--reason"), "'{command}' is recorded as a change");

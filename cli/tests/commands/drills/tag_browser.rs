@@ -255,6 +255,9 @@ async fn dead_database() {
     broker.reset();
     browser.go_to_overview().await;
     browser.shows_page("two-outages", &["as last seen at", "the store is unavailable"]).await;
+    browser.follow_link_from_a_chat("map").await;
+    browser.shows_page("map-in-an-outage", &["billing"]).await;
+    browser.go_to_overview().await;
     billing.restart_database();
     browser.shows_no("the store", &["as last seen at"]).await;
     broker.heal();

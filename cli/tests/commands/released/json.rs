@@ -73,7 +73,7 @@ fn add_outline(keys: &mut Keys, source: &str, document: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_and_the_admin_endpoint_have_every_released_route_and_key() {
-    let transport = postrider::connect("memory://").await.unwrap();
+    let transport = crate::test_broker("memory://");
     let Shop { service, store, store_url, tasks, folder: _folder } = Shop::start(&transport).await;
     let (mut keys, address) = (Keys::default(), service.admin_address().unwrap().to_string());
     add_admin_routes(&mut keys, &address);

@@ -162,7 +162,7 @@ async fn first_stuck(client: &SagaClient) -> postrider_core::Result<SagaPage> {
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
-    let client = SagaClient::new(&store);
+    let client = app.sagas().await?;
     let query = search.query(&app);
     let filter = search.status.parse().unwrap_or(SagaFilter::All);
     let is_newest_first = search.id.trim().is_empty()
@@ -260,7 +260,7 @@ impl Show {
 }
 
 async fn show(State(app): State<App>, Query(saga): Query<Selection>) -> Result<Page, Failure> {
-    let client = SagaClient::new(&app.store()?);
+    let client = app.sagas().await?;
     let details = read(async { client.details(&client.resolve(&saga.id).await?).await }).await?;
     let SagaDetails { info, journal, attempts, restarted_as, children, .. } =
         details.ok_or_else(|| Failure::not_found("The saga was just deleted."))?;

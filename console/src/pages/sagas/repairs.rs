@@ -8,7 +8,7 @@ use axum::{
 use chrono::{DateTime, Utc};
 use postrider_patterns::{
     operations::{SagaRepair, exact_json},
-    saga::{SagaClient, SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId},
+    saga::{SagaFilter, SagaInfo, SagaQuery, SagaStatus, StepId},
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -88,7 +88,7 @@ fn stored(command: &str, id: &str) -> Done {
 
 /// Adds the saga to a question, and returns its state.
 async fn introduce(app: &App, id: &str, question: &mut Question) -> Result<SagaInfo, Failure> {
-    let info = SagaClient::new(&app.store()?).status(id).await?;
+    let info = app.sagas().await?.status(id).await?;
     let info = info.ok_or_else(|| Failure::not_found(format!("There is no saga “{id}”.")))?;
     question.facts = vec![
         ("Function", info.name.clone()),
@@ -113,7 +113,7 @@ async fn confirm(
 }
 
 async fn retry(State(app): State<App>, Query(Saga { id }): Query<Saga>) -> Result<Done, Failure> {
-    SagaClient::new(&app.store()?).retry(&id).await?;
+    app.sagas().await?.retry(&id).await?;
     Ok(stored("the retry", &id))
 }
 
@@ -124,7 +124,7 @@ async fn cancel(
     Form(Fields { reason, .. }): Form<Fields>,
 ) -> Result<Done, Failure> {
     let consequence = "Its steps are undone, the latest first. It cannot be continued afterwards.";
-    let client = SagaClient::new(&app.store()?);
+    let client = app.sagas().await?;
     let describe = async {
         let title = format!("Cancel and undo saga {id}?");
         let mut question = Question::new(&title, consequence, "Undo this saga");
@@ -153,7 +153,7 @@ async fn signal(
     if name.is_empty() {
         return Err(Failure::invalid("The signal needs a name."));
     }
-    SagaClient::new(&app.store()?).signal(&id, name, &fields.json()?).await?;
+    app.sagas().await?.signal(&id, name, &fields.json()?).await?;
     Ok(stored(&format!("the signal '{name}'"), &id))
 }
 
@@ -171,7 +171,7 @@ async fn answer(
     let question =
         Question::new(&format!("Answer step {step} of saga {id}?"), &consequence, "Answer step");
     confirm(&app, &change, &id, question).await?;
-    SagaClient::new(&app.store()?).answer(&id, step, &result).await?;
+    app.sagas().await?.answer(&id, step, &result).await?;
     Ok(stored(&format!("the result of step {step}"), &id))
 }
 
@@ -183,7 +183,7 @@ async fn skip(
     let consequence = "The saga treats the step as undone. Its effect remains, unless you have undone it by hand.";
     let title = format!("Skip the undo of step {step} of saga {id}?");
     confirm(&app, &change, &id, Question::new(&title, consequence, "Skip undo")).await?;
-    SagaClient::new(&app.store()?).skip(&id, step).await?;
+    app.sagas().await?.skip(&id, step).await?;
     Ok(stored(&format!("the skip of step {step}"), &id))
 }
 
@@ -194,7 +194,7 @@ async fn rerun(
 ) -> Result<Done, Failure> {
     let title = format!("Submit the failed task of saga {id} again?");
     confirm(&app, &change, &id, Question::new(&title, RERUNNING, "Rerun task")).await?;
-    SagaClient::new(&app.store()?).rerun(&id).await?;
+    app.sagas().await?.rerun(&id).await?;
     Ok(stored("the rerun", &id))
 }
 
@@ -208,7 +208,7 @@ async fn pause(
     change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    let client = SagaClient::new(&app.store()?);
+    let client = app.sagas().await?;
     if may_ask(&change) {
         let mut question = Question::new(&format!("Pause saga {id}?"), PAUSING, "Pause this saga");
         children::warn_of_tasks(&mut question, &client.attached(&id).await);
@@ -227,7 +227,7 @@ async fn resume(
     _change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    let client = SagaClient::new(&app.store()?);
+    let client = app.sagas().await?;
     client.resume(&id).await?;
     Ok(stored("the end of the pause", &id))
 }
@@ -239,7 +239,7 @@ async fn restart(
 ) -> Result<Done, Failure> {
     let question = Question::new(&format!("Restart saga {id}?"), RESTARTING, "Restart saga");
     confirm(&app, &change, &id, question).await?;
-    let new = SagaClient::new(&app.store()?).restart(&id).await?;
+    let new = app.sagas().await?.restart(&id).await?;
     Ok(Done::new(format!("Restarted saga {id} as {new}."), saga_link("/sagas/show", &new)))
 }
 
@@ -250,7 +250,7 @@ async fn delete(
 ) -> Result<Done, Failure> {
     let question = Question::new(&format!("Delete saga {id}?"), DELETING, "Delete saga");
     confirm(&app, &change, &id, question).await?;
-    SagaClient::new(&app.store()?).delete(&id).await?;
+    app.sagas().await?.delete(&id).await?;
     Ok(Done::new(format!("Deleted saga {id}."), "/sagas"))
 }
 
@@ -259,7 +259,7 @@ async fn dismiss(
     _change: Change,
     Query(Saga { id }): Query<Saga>,
 ) -> Result<Done, Failure> {
-    SagaClient::new(&app.store()?).dismiss(&id).await?;
+    app.sagas().await?.dismiss(&id).await?;
     Ok(Done::new(
         format!("Dismissed the unread signals of saga {id}."),
         saga_link("/sagas/show", &id),
@@ -319,7 +319,8 @@ async fn count(
     if query.filter == SagaFilter::All {
         query.filter = candidates(&repair);
     }
-    let all = SagaClient::new(&app.store()?).select(&query).await?;
+    app.check_one_tenant().await?;
+    let all = app.sagas().await?.select(&query).await?;
     let all = if repair == SagaRepair::Restart { all.without_children() } else { all };
     let selection = all.changeable(&repair).await?.first(max);
     let button = format!("{action} {}", format::plural(selection.ids().len() as u64, "saga"));
@@ -336,7 +337,7 @@ async fn count(
         SagaRepair::Pause => children::warn_of_tasks(&mut question, &selection.attached().await),
 
         SagaRepair::Cancel(_) => {
-            children::offer_cancellation(&mut question, &selection.attached().await, None)
+            children::offer_cancellation(&mut question, &selection.attached().await, None);
         }
         SagaRepair::Answer(result) => {
             let json = format::short_json(&format!("{result:#}"), MAX_BODY_CHARS);

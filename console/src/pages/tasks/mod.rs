@@ -238,7 +238,7 @@ impl List {
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
     let store = app.store()?;
-    let tasks = Tasks::new(&store);
+    let tasks = app.tasks().await?;
     let query = search.query(&app);
     let is_newest_first = is_newest_first(&*store, &search.after).await?;
     let (mut found, mut next) = (Vec::new(), None);
@@ -313,7 +313,7 @@ async fn show(
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Page, Failure> {
     let id = MessageId::from(id.trim().to_owned());
-    let task = read(Tasks::new(&app.store()?).get(&id)).await?.ok_or_else(|| {
+    let task = read(app.tasks().await?.get(&id)).await?.ok_or_else(|| {
         let causes =
             "Use the whole ID. Only stored tasks have a status, until their retention ends.";
         Failure::not_found(format!("There is no task “{id}”. {causes}"))

@@ -41,14 +41,14 @@ pub(super) fn routes() -> Router<App> {
 }
 
 /// With a broker, the console publishes a change itself, and needs no worker for that.
-fn client(app: &App) -> Result<Tasks, Failure> {
-    let tasks = Tasks::new(&app.store()?);
+async fn client(app: &App) -> Result<Tasks, Failure> {
     let transport = app.transport().ok().filter(|it| it.health().is_ready());
-    Ok(transport.iter().fold(tasks, Tasks::on).of_all_tenants())
+    let tasks = transport.iter().fold(Tasks::new(&app.store()?), Tasks::on).of_all_tenants();
+    Ok(app.tenant().await?.into_iter().fold(tasks, Tasks::of_tenant))
 }
 
 async fn find(app: &App, id: &str) -> Result<TaskInfo, Failure> {
-    let task = read(Tasks::new(&app.store()?).get(&id.to_owned().into())).await?;
+    let task = read(app.tasks().await?.get(&id.to_owned().into())).await?;
     task.ok_or_else(|| Failure::not_found(format!("There is no task “{id}”.")))
 }
 
@@ -69,7 +69,7 @@ async fn cancel(
         Ok((question, task.submitted_at))
     };
     agreed_while(&app, &change, &id, describe).await?;
-    let message = match Tasks::new(&app.store()?).cancel(&MessageId::from(id.clone())).await? {
+    let message = match app.tasks().await?.cancel(&MessageId::from(id.clone())).await? {
         CancelOutcome::TooLate(status) => {
             return Err(Failure::too_late(format!("Task {id} has ended as {status}.")));
         }
@@ -85,7 +85,7 @@ async fn run_now(
     State(app): State<App>,
     Query(Selection { id }): Query<Selection>,
 ) -> Result<Done, Failure> {
-    conclude(&id, "runs now", client(&app)?.run_now(&id.clone().into()).await?)
+    conclude(&id, "runs now", client(&app).await?.run_now(&id.clone().into()).await?)
 }
 
 async fn reschedule(
@@ -97,7 +97,7 @@ async fn reschedule(
     conclude(
         &id,
         &format!("runs at {}", time(at)),
-        client(&app)?.reschedule(&id.clone().into(), at).await?,
+        client(&app).await?.reschedule(&id.clone().into(), at).await?,
     )
 }
 
@@ -114,7 +114,7 @@ async fn replace(
         Ok((replacing(&task, &edit)?, Proposal::listing([&id]).of((task.revision, edit))))
     };
     let (revision, edit) = agreed(&app, &change, propose).await?;
-    match client(&app)?.edit(&id.clone().into(), revision, &edit).await {
+    match client(&app).await?.edit(&id.clone().into(), revision, &edit).await {
         Err(error) if error.kind() == ErrorKind::Mismatch => Err(Failure::too_late(OUTDATED)),
         outcome => conclude(&id, "has the new payload", outcome?),
     }
@@ -177,7 +177,8 @@ async fn count(
         _ => return Err(Failure::invalid("Choose what to do with the tasks.")),
     };
     let query = repair.narrow(search.query(app)?);
-    let selection = client(app)?.select(&query).await?.first(max);
+    app.check_one_tenant().await?;
+    let selection = client(app).await?.select(&query).await?.first(max);
     let preview = selection.preview(&repair).await?;
     let tasks = plural(selection.ids().len() as u64, "task");
     let button = match repair {

@@ -43,7 +43,7 @@ pub struct Drained {
 /// Fills the outbox with `count` events, which share `keys` keys. Measures from the start of a relay until a subscriber
 /// has handled them and the outbox is empty.
 pub async fn outbox(store: &Arc<dyn Store>, count: u64, keys: u64) -> Drained {
-    let transport = postrider::connect("memory://").await.expect("a broker");
+    let transport = super::broker();
     let bus = EventBus::new(&transport).await.expect("a bus");
     let seen = Seen::new(count);
     let subscription = Subscription::durable("benchmark", "notes").on({
@@ -85,7 +85,7 @@ pub struct Sleepers {
 
 /// Starts `count` sagas that sleep for a day. Measures until all have reached their sleep.
 pub async fn sleepers(store: &Arc<dyn Store>, count: u64) -> Sleepers {
-    let transport = postrider::connect("memory://").await.expect("a broker");
+    let transport = super::broker();
     let seen = Seen::new(count);
     let sleeper = {
         let seen = Arc::clone(&seen);

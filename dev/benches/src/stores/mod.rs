@@ -8,3 +8,8 @@ pub mod throughput;
 pub mod workflows;
 
 pub use self::closed_loop::{Load, Speed};
+
+/// A broker that adds nothing to the time of the store.
+fn broker() -> std::sync::Arc<dyn postrider::Transport> {
+    std::sync::Arc::new(postrider::inmemory::InMemory::connect("memory://").expect("a broker"))
+}

@@ -16,7 +16,7 @@ const STREAMS: usize = 1_000;
 
 /// Runs sagas of four steps, each of which adds 1 in this process. Their events are published.
 pub async fn sagas(store: &Arc<dyn Store>, load: Load) -> Speed {
-    let transport = postrider::connect("memory://").await.expect("a broker");
+    let transport = super::broker();
     let sagas = Sagas::new(&transport, store).on("order", order).start().await.expect("started");
     load.run(|caller| Orders { sagas: sagas.clone(), caller }).await
 }

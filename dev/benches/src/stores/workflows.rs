@@ -51,7 +51,7 @@ async fn counter(saga: Saga, Counter { mut seen, total }: Counter) -> Result<u64
 }
 
 async fn start(store: &Arc<dyn Store>) -> (Postrider, RunningService) {
-    let post = Postrider::connect("memory://").await.expect("a broker").with_store(store);
+    let post = Postrider::new(&super::broker()).with_store(store);
     let service = post
         .service("benchmark")
         .saga_fn(parent)

@@ -218,8 +218,8 @@ impl Inner {
             key,
             partitions: partitions.queues().iter().map(blocked_keys).collect(),
         };
-        let memberships = runner.join(&self.transport, &queue).await;
-        Ok(run_in_order(runner, consumer, losses, order, &queue).with_memberships(memberships))
+        runner.admit(&self.transport).await?;
+        Ok(run_in_order(runner, consumer, losses, order, &queue))
     }
 
     fn dead_letter_writer(&self, queue: &str, counters: &Arc<Counters>) -> DeadLetterWriter {

@@ -528,9 +528,8 @@ impl RpcServer {
         };
         let mut runner = Runner::new(process, dead_letters, self.settings);
         runner.stores.extend(store);
-        let memberships = runner.join(transport, &queue).await;
-        let running = runner.run(Consumer::new(stream::select(requests, broadcast)), &queue);
-        Ok(running.with_memberships(memberships))
+        runner.admit(transport).await?;
+        Ok(runner.run(Consumer::new(stream::select(requests, broadcast)), &queue))
     }
 
     fn durable_keys(&self, transport: &Arc<dyn Transport>) -> Option<DurableIdempotencyStore> {

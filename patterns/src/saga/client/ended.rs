@@ -239,7 +239,7 @@ impl SagaClient {
 
     async fn finished(&self, saga_id: &str) -> Result<(Item, SagaInfo)> {
         let (item, lane) = self.find_with_lane(saga_id).await?.ok_or_else(|| missing(saga_id))?;
-        self.own_lane("command", saga_id, lane).await?;
+        self.own_lane("command", saga_id, lane)?;
         let info = SagaInfo::from_item(&item)?;
         if !info.status.is_final() {
             return Err(refused(saga_id, "the saga has not ended"));

@@ -7,7 +7,7 @@ use postrider_core::Result;
 use tokio_util::sync::CancellationToken;
 
 use super::{open_saga::OpenSaga, outcomes::Outcomes, start::Start};
-use crate::store::{Changes, Lane, Store};
+use crate::store::{Changes, Store, Tenant};
 
 /// Lets sagas start and receive inputs at once. Without it, they wait for the next claim of any instance.
 #[async_trait]
@@ -25,8 +25,7 @@ pub(crate) trait LocalInstance: fmt::Debug + Send + Sync {
     /// Lets one more saga run until the result is dropped.
     fn lend_place(&self) -> Box<dyn Send + Sync>;
 
-    /// Returns the lane of a saga after a takeover, unless it belongs to another tenant.
-    async fn own_lane(&self, operation: &'static str, saga_id: &str, lane: Lane) -> Result<Lane>;
+    fn tenant(&self) -> &Tenant;
 
     /// Starts a saga, unless it was started before. Returns whether it is new.
     async fn start(self: Arc<Self>, start: &Start<'_>) -> Result<bool>;

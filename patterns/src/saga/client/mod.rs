@@ -62,7 +62,7 @@ use crate::{
         },
         steps::{self, Report, Status, StepSaga},
     },
-    store::{Item, ItemQuery, Lane, Origin, Scan, Store, Tenant, with_clock_of},
+    store::{Item, ItemQuery, Lane, Scan, Store, Tenant, with_clock_of},
 };
 
 /// Observes and controls sagas through their store, from any process.
@@ -86,6 +86,8 @@ pub struct SagaClient {
     pub(super) tenant: Tenant,
     /// That of its transport, even in memory.
     pub(super) broker_tenant: Tenant,
+    /// Whether it hides the sagas that do not belong to `tenant`.
+    pub(super) hides_others: bool,
     pub(super) env: Option<Env>,
     /// The second in which it has last recorded how far a subscription is.
     pub(super) intake_second: Arc<AtomicI64>,
@@ -107,6 +109,7 @@ impl SagaClient {
             instance: None,
             tenant: Tenant::default(),
             broker_tenant: Tenant::default(),
+            hides_others: false,
             env: None,
             intake_second: Arc::default(),
             prepared: Arc::default(),
@@ -121,10 +124,17 @@ impl SagaClient {
     #[must_use]
     pub fn on(mut self, transport: &Arc<dyn Transport>) -> Self {
         self.broker_tenant = Tenant::of(transport);
-        if Origin::of(&**transport) != Origin::Memory {
+        if !Tenant::is_private(&**transport) {
             self.tenant = self.broker_tenant.clone();
         }
         self.env = Some(with_clock_of(&self.store, transport.env()));
+        self
+    }
+
+    /// Lists and changes only the sagas of this tenant. [`counts`](Self::counts) and reads by an ID still include the others.
+    #[must_use]
+    pub fn of_tenant(mut self, tenant: Tenant) -> Self {
+        (self.tenant, self.hides_others) = (tenant, true);
         self
     }
 

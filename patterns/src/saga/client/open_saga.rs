@@ -64,26 +64,21 @@ impl SagaClient {
         let Some(item) = self.store.item(UNFINISHED, saga_id).await? else { return Ok(None) };
         // After the item, so that a change of the lane in between causes a conflict.
         let lane = self.store.lane(UNFINISHED, saga_id).await?;
-        let (lane, info) =
-            (self.own_lane("command", saga_id, lane).await?, SagaInfo::from_item(&item)?);
+        let (lane, info) = (self.own_lane("command", saga_id, lane)?, SagaInfo::from_item(&item)?);
         Ok(Some(OpenSaga { info, has_new_result: false, item, lane, has_new_lane: false }))
     }
 
-    /// Returns the lane of a saga after a takeover, unless it belongs to another tenant.
-    pub(crate) async fn own_lane(
+    /// Returns the lane of a saga, unless it belongs to another tenant.
+    pub(crate) fn own_lane(
         &self,
         operation: &'static str,
         saga_id: &str,
         lane: Lane,
     ) -> Result<Lane> {
-        if self.delivers_inbox {
-            return Ok(lane);
-        }
-        if let Some(instance) = self.local() {
-            return instance.own_lane(operation, saga_id, lane).await;
-        }
-        if !self.tenant.is_none() {
-            check_tenant(&self.tenant, operation, saga_id, &lane)?;
+        let instance = self.local();
+        let own = instance.as_ref().map_or(&self.tenant, |it| it.tenant());
+        if !self.delivers_inbox && !own.is_none() {
+            check_tenant(own, operation, saga_id, &lane)?;
         }
         Ok(lane)
     }

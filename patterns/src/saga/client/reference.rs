@@ -280,7 +280,7 @@ impl<I: SagaInput> SagaRef<I> {
         let (client, message, id) = (self.client()?, self.message(signal)?, self.id.as_str());
         match client.find_with_lane(id).await? {
             Some((_, lane)) => {
-                client.own_lane("signal", id, lane).await.map_err(taken_id)?;
+                client.own_lane("signal", id, lane).map_err(taken_id)?;
                 if !self.starts_again && !client.goes_on(self.info().await?).await? {
                     return Err(has_ended(id));
                 }

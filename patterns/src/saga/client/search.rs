@@ -280,13 +280,19 @@ impl SagaClient {
             && query.selects_name(&info.name)
             && (query.filter == query.filter.stored() || query.filter.admits(info))
             && query.since.is_none_or(|since| time >= since)
-            && query.before.is_none_or(|before| time < before);
+            && query.before.is_none_or(|before| time < before)
+            && self.sees(info).await?;
         match (query.step.as_deref(), query.error_code.as_deref()) {
             (None, None) => Ok(is_candidate),
             (step, code) => {
                 Ok(is_candidate && Box::pin(self.has_failed_step(info, step, code)).await?)
             }
         }
+    }
+
+    pub(crate) async fn sees(&self, info: &SagaInfo) -> Result<bool> {
+        let kind = if info.status.is_final() { FINISHED } else { UNFINISHED };
+        Ok(!self.hides_others || self.store.lane(kind, &info.id).await?.tenant == self.tenant)
     }
 
     /// Returns a saga if a query still selects it.

@@ -102,7 +102,7 @@ impl SagaClient {
     ) -> Result<bool> {
         let Start { name, saga_id, .. } = start;
         let Some((item, lane)) = self.find_with_lane(saga_id).await? else { return Ok(false) };
-        self.own_lane("start", saga_id, lane).await?;
+        self.own_lane("start", saga_id, lane)?;
         let info = SagaInfo::from_item(&item)?;
         let first = self.store.journal(&journal_name(saga_id), 1, 1).await?;
         let first =

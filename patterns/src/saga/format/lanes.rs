@@ -63,12 +63,6 @@ pub(crate) fn patched_function(lane: &Lane) -> Option<&str> {
     Some(lane.name.strip_prefix(PATCH)?.split_once('/')?.1)
 }
 
-/// Returns the name of the lane of the function that the sagas in any lane need.
-pub(crate) fn function_of(lane: &Lane) -> String {
-    let lane = unparked(lane);
-    patched_function(&lane).unwrap_or(&lane.name).to_owned()
-}
-
 /// # Errors
 ///
 /// [`ErrorKind::Mismatch`] if the saga in this lane belongs to another tenant.

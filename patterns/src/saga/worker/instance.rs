@@ -39,8 +39,8 @@ use crate::{
         steps::Report,
     },
     store::{
-        Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Membership, Next,
-        Reporter, Scan, Store, kinds::SAGA_MAIL,
+        Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Reporter, Scan,
+        Store, kinds::SAGA_MAIL,
     },
     work_queue::WorkQueue,
 };
@@ -60,7 +60,7 @@ pub(super) struct Instance {
     pub(super) functions: BTreeMap<String, SagaFunction>,
     pub(super) samples: Samples,
     pub(super) lanes: Lanes,
-    pub(super) membership: Membership,
+
     pub(super) options: Options,
     pub(super) keys: InputKeys,
     pub(super) steps: StepRunner,

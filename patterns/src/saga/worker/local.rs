@@ -8,11 +8,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::instance::Instance;
 use crate::{
-    saga::{
-        client::{LocalInstance, OpenSaga, Outcomes, Start},
-        format::check_tenant,
-    },
-    store::{Changes, Item, ItemChange, Lane, Store},
+    saga::client::{LocalInstance, OpenSaga, Outcomes, Start},
+    store::{Changes, Item, ItemChange, Store, Tenant},
 };
 
 #[async_trait]
@@ -37,9 +34,8 @@ impl LocalInstance for Instance {
         Box::new(self.slots.lend())
     }
 
-    async fn own_lane(&self, operation: &'static str, saga_id: &str, lane: Lane) -> Result<Lane> {
-        let lane = self.membership.wait_for_saga(saga_id, lane).await?;
-        check_tenant(&self.lanes.tenant, operation, saga_id, &lane).map(|()| lane)
+    fn tenant(&self) -> &Tenant {
+        &self.lanes.tenant
     }
 
     async fn start(self: Arc<Self>, start: &Start<'_>) -> Result<bool> {

@@ -48,7 +48,7 @@ pub struct RunningSagas {
 impl RunningSagas {
     pub(super) fn new(instance: Arc<Instance>, tasks: Vec<Running>, hold: Hold) -> Self {
         let (client, state) = (instance.client(), watch::Sender::default());
-        spawn_boxed(run(Arc::clone(&instance), state.subscribe()));
+        spawn_boxed(run(Arc::clone(&instance)));
         let abort = instance.abort.clone().drop_guard();
         let tasks = Arc::new(Mutex::new(tasks));
         Self { client, instance, state, _abort: Arc::new(abort), tasks, hold }
@@ -133,8 +133,7 @@ impl RunningSagas {
     /// # Errors
     ///
     /// - [`ErrorKind::Mismatch`] if a saga with this ID has another name, input or [tenant](crate::store::Tenant). Only
-    ///   sets in the input may have another order. If the other tenant is an in-memory one that may have crashed, this first
-    ///   waits for its takeover, at most a minute
+    ///   sets in the input may have another order
     /// - [`ErrorKind::Invalid`] if there is no function with this name, if the ID is empty or exceeds 1,019 bytes, if the
     ///   input cannot be encoded or the function cannot decode it, or if the function
     ///   [breaks a rule](crate::saga::StuckReason) at its start
@@ -217,18 +216,13 @@ impl RunningSagas {
         for task in running.into_iter().rev() {
             task.stop_or(end.saturating_duration_since(env.now()), hurry).await;
         }
-        hurry.run_until_cancelled(self.instance.membership.leave()).await;
+
         StopReport::new(counters, before, at_deadline)
     }
 }
 
-async fn run(instance: Arc<Instance>, state: watch::Receiver<State>) {
+async fn run(instance: Arc<Instance>) {
     instance.abort.run_until_cancelled(Arc::clone(&instance).run()).await;
-    // A stop leaves later, when the relay has published the last events.
-    let is_stopping = matches!(*state.borrow(), State::Ended(_));
-    if !is_stopping {
-        instance.membership.leave().await;
-    }
 }
 
 impl Deref for RunningSagas {

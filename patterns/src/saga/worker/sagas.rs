@@ -29,11 +29,11 @@ use crate::{
     pubsub::{self, Event, Subscription},
     saga::{
         client::{InputKeys, SagaClient},
-        format::{Lanes, SagaInfo, first_name, function_of},
+        format::{Lanes, SagaInfo, first_name},
         function::{MAX_HOLD_TIME, Saga, SagaFunction, SagaInput},
         steps::StepSaga,
     },
-    store::{Alarms, Identity, Lane, Membership, Offer, Store, Tenant, Work, with_clock_of},
+    store::{Alarms, Store, Tenant, Use, admit, with_clock_of},
 };
 
 /// It covers a weekend, and ends before a service may have forgotten the key of a call.
@@ -277,8 +277,8 @@ impl Sagas {
         verify(&self.transport, &self.store, &self.functions, &self.events).await
     }
 
-    /// Starts to execute sagas, including those of instances that have crashed and of absent in-memory
-    /// [tenants](Tenant). Also starts an [`OutboxRelay`], unless
+    /// Starts to execute sagas, including those of instances that have crashed.
+    /// Also starts an [`OutboxRelay`], unless
     /// [no events](Self::publish_events) are published and no [requests](Self::accept_requests) are accepted. Tasks and
     /// events of steps then need another relay.
     ///
@@ -312,9 +312,7 @@ impl Sagas {
             tracing::warn!(feature, error = %Escaped(&error), "feature disabled");
             options.publishes_events = false;
         }
-        // Before the relay, whose hold also covers the messages that are taken over.
-        let offer = Offer { has_relay, lease: options.lease, ..offer(&lanes) };
-        let membership = Membership::join(&store, Identity::of(&*transport), offer).await;
+        admit(&store, &transport, Use::Write).await?;
         if has_relay && !self.shares_relay {
             tasks.push(OutboxRelay::new(&store).start_after(&transport, hold.clone()).await?);
         }
@@ -331,7 +329,6 @@ impl Sagas {
             store,
             owner: env.new_id(),
             lanes,
-            membership,
             samples: Samples::new(&functions),
             functions,
             options,
@@ -374,13 +371,6 @@ impl Sagas {
         };
         Err(Error::new(ErrorKind::Invalid, "start", reason))
     }
-}
-
-fn offer(lanes: &Lanes) -> Offer {
-    let functions = lanes.functions.clone();
-    let runs = move |lane: &Lane| functions.contains(&function_of(lane));
-    let names = lanes.functions.iter().filter(|name| *name != StepSaga::NAME).cloned();
-    Offer::new(Work::Sagas(Box::new(runs)), names)
 }
 
 impl From<&Sagas> for SagasHandle {

@@ -81,16 +81,21 @@ impl Runner {
         }
     }
 
+    fn tenants(&self) -> Tenants {
+        Tenants::new(&self.shared.clients.store).with_env(&self.shared.env)
+    }
+
+    /// Records that this instance runs the schedules. Until then, `run_now` refuses them.
+    pub(in crate::schedule) async fn register(&self) -> Result<()> {
+        self.tenants().record_presence(RUN_TIME_SCHEDULE, slice::from_ref(&self.lane)).await
+    }
+
     async fn stay_present(&self) -> Infallible {
-        let (store, lanes) = (&self.shared.clients.store, slice::from_ref(&self.lane));
-        let tenants = Tenants::new(store).with_env(&self.shared.env);
         // A store in memory ends with its process, so one record is enough.
-        if !needs_polling(&**store)
-            && tenants.record_presence(RUN_TIME_SCHEDULE, lanes).await.is_ok()
-        {
+        if !needs_polling(&*self.shared.clients.store) && self.register().await.is_ok() {
             return pending().await;
         }
-        tenants.stay_present(RUN_TIME_SCHEDULE, lanes).await
+        self.tenants().stay_present(RUN_TIME_SCHEDULE, slice::from_ref(&self.lane)).await
     }
 
     async fn run_due(&self, stop: &CancellationToken) {

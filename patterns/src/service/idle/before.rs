@@ -50,7 +50,7 @@ impl Before {
                 before.queues.extend(info.map(|info| (queue.name.to_string(), info)));
             }
             for store in stores {
-                if before.stores.iter().any(|known| Arc::ptr_eq(known, &store)) {
+                if before.stores.iter().any(|known| crate::store::is_same(known, &store)) {
                     continue;
                 }
                 match Merger::new(&transport, &store).round().await {

@@ -124,6 +124,16 @@ async fn a_commit_outlasts_a_long_downtime_and_its_mark_is_deleted_after_the_sag
 }
 
 #[tokio::test(start_paused = true)]
+async fn deleting_a_saga_deletes_the_results_of_its_steps() {
+    let world = World::new();
+    let _service = world.start(|it| it.saga_fn(function)).await;
+    world.post.saga("1").run(&Take::Plain).await.unwrap();
+    assert_eq!(world.store.count_items(MARKS).await.unwrap(), 1);
+    world.post.saga_client().unwrap().delete("1").await.unwrap();
+    assert_eq!(world.store.count_items(MARKS).await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_undo_commits_once_and_only_what_its_step_has_done() {
     let cases = [Take::Plain, Take::HangsAfterItsCommit, Take::FailsBeforeItsCommit];
     let cases = cases.into_iter().flat_map(|how| [(how, false), (how, true)]);

@@ -24,8 +24,13 @@ const BROKER: &str = "select 'exchange', definition from postrider_broker_exchan
     union all select 'message', properties from postrider_broker_contents
     union all select 'session', topology from postrider_broker_sessions where topology is not null";
 
-/// Released fields that today's code ignores, and no longer writes.
-const IGNORED: &[&str] = &["postrider.saga_mail.recall.is_chosen"];
+/// Released fields that today's code ignores, and no longer writes, each with the fields inside it.
+const IGNORED: &[&str] = &[
+    "outbox.message.headers.postrider-outbox-in-memory",
+    "postrider.member",
+    "postrider.presence.has_members",
+    "postrider.saga_mail.recall.is_chosen",
+];
 
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
@@ -91,8 +96,11 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
     let records = &records.replace("PREFIX_", Sqlite::RELEASED_PREFIX);
     for version in versions {
         let released = Paths::of(&Sqlite::load(version, fixture).await, records);
-        let missing: Vec<_> =
-            released.0.difference(&today.0).filter(|it| !IGNORED.contains(&it.as_str())).collect();
+        let missing: Vec<_> = released
+            .0
+            .difference(&today.0)
+            .filter(|it| !IGNORED.iter().any(|field| it.starts_with(field)))
+            .collect();
         assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
     }
 }

@@ -38,7 +38,10 @@ async fn set_state(store: &dyn Store, state: &Value) {
 #[tokio::test]
 async fn a_saga_with_an_unknown_status_is_left_alone() {
     let database = Sqlite::create().await;
-    let post = Postrider::connect_with_store("memory://", &database.url()).await.unwrap();
+    let post = Postrider::new(
+        &(std::sync::Arc::new(postrider::inmemory::InMemory::connect("memory://").unwrap()) as _),
+    )
+    .with_store(&postrider::store(&database.url()).await.unwrap());
     let store = &**post.store().unwrap();
     let service = || post.service("shop").saga_fn(remind).start();
     let running = service().await.unwrap();

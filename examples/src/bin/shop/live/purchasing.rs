@@ -63,7 +63,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn leaves_stored_tasks_in_several_states() {
         let store = postrider::store("memory:").await.unwrap();
-        let post = Postrider::connect("memory://").await.unwrap().with_store(&store);
+        let post = Postrider::new(
+            &(std::sync::Arc::new(postrider::inmemory::InMemory::connect("memory://").unwrap())
+                as _),
+        )
+        .with_store(&store);
         let _service = start(&post).await.unwrap();
         sleep(QUOTE_TIME * 5).await;
         let page = post.tasks().await.unwrap().list(&TaskQuery::default()).await.unwrap();

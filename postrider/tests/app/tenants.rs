@@ -1,0 +1,221 @@
+//! A durable store admits one tenant with one broker, and others only through an operator.
+
+use std::sync::Arc;
+
+use postrider::{
+    Defaults, ErrorKind, Naming, OutboxRelay, Store, Transport,
+    core::{Exchange, Topology},
+    prelude::*,
+    store::{ItemChange, Restore, Restored, Tenant, TenantScope, Tenants},
+};
+
+use tempfile::TempDir;
+
+struct Site(TempDir);
+
+impl Site {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn url(&self, name: &str) -> String {
+        format!("sqlite:{}", self.0.path().join(format!("{name}.db")).display())
+    }
+
+    async fn store(&self) -> Arc<dyn Store> {
+        postrider::store(&self.url("store")).await.unwrap()
+    }
+
+    async fn tenants(&self) -> Tenants {
+        Tenants::new(&self.store().await)
+    }
+
+    async fn broker(&self, name: &str, prefix: &str) -> Arc<dyn Transport> {
+        let broker = postrider::connect(&self.url(name)).await.unwrap();
+        Defaults::new().naming(Naming::default().prefixed(prefix)).on(&broker)
+    }
+
+    /// Saves something through a new client.
+    async fn save(&self, broker: &str, prefix: &str) -> postrider::Result<()> {
+        let post =
+            Postrider::new(&self.broker(broker, prefix).await).with_store(&self.store().await);
+        post.commit(Changes::new().item(ItemChange::put("note", broker, prefix.to_owned()))).await
+    }
+
+    /// Deletes the files of a broker that is not open.
+    fn empty(&self, name: &str) {
+        for file in std::fs::read_dir(self.0.path()).unwrap().map(Result::unwrap) {
+            if file.file_name().to_string_lossy().starts_with(name) {
+                std::fs::remove_file(file.path())
+                    .or_else(|_| std::fs::remove_dir_all(file.path()))
+                    .unwrap();
+            }
+        }
+    }
+}
+
+async fn refusal<T>(using: impl Future<Output = postrider::Result<T>>) -> String {
+    let error = using.await.err().expect("a refusal");
+    assert_eq!(error.kind(), ErrorKind::Mismatch, "{error}");
+    error.to_string()
+}
+
+#[tokio::test]
+async fn a_second_tenant_needs_an_operator() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    let why = refusal(site.save("main", "staging.")).await;
+    assert!(
+        why.contains("tenants reassign '/' '/:staging.'")
+            && why.contains("tenants add '/:staging.'"),
+        "{why}"
+    );
+    let (staging, store) = (site.broker("main", "staging.").await, site.store().await);
+    refusal(OutboxRelay::new(&store).start(&staging)).await;
+    refusal(Postrider::new(&staging).with_store(&store).store().unwrap().item("note", "main"))
+        .await;
+
+    site.tenants().await.add(&Tenant::of(&staging)).await.unwrap();
+    site.save("main", "staging.").await.unwrap();
+    site.save("main", "").await.unwrap();
+}
+
+#[cfg(feature = "sealed")]
+#[tokio::test]
+async fn a_second_tenant_erases_no_key() {
+    use postrider::sealed::{Keyring, Keys};
+    let site = Site::new();
+    let keys = Keys::from_text(&Keys::new_line().unwrap()).unwrap();
+    let client = async |prefix| {
+        Postrider::new(&site.broker("main", prefix).await).with_store(&site.store().await)
+    };
+    let production = Keyring::new(&keys, client("").await.store().unwrap());
+    production.subject("ann").seal(&7).await.unwrap();
+    let staging = Keyring::new(&keys, client("staging.").await.store().unwrap());
+    refusal(staging.subject("ann").erase()).await;
+}
+
+#[tokio::test]
+async fn a_reassignment_admits_the_new_tenant_in_place_of_the_old_one() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    site.tenants().await.reassign(&Tenant::named("/"), &Tenant::named("/:new.")).await.unwrap();
+    site.save("other", "new.").await.unwrap();
+    refusal(site.save("main", "")).await;
+}
+
+#[tokio::test]
+async fn a_store_without_a_list_admits_the_tenants_that_have_used_it() {
+    let site = Site::new();
+    let member = |key| ItemChange::put("postrider.member", key, "");
+    let traces =
+        Changes::new().item(member("%2F/permanent")).item(member("%2F:billing./permanent"));
+    site.store().await.commit(traces).await.unwrap();
+    refusal(site.save("main", "staging.")).await;
+    site.save("main", "billing.").await.unwrap();
+    site.save("main", "").await.unwrap();
+    assert_eq!(site.store().await.count_items("postrider.member").await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn of_two_new_tenants_only_one_becomes_the_first() {
+    let site = Site::new();
+    drop((site.store().await, site.broker("main", "").await));
+    let (one, other) = tokio::join!(site.save("main", "a."), site.save("main", "b."));
+    assert_ne!(one.is_ok(), other.is_ok(), "{one:?} {other:?}");
+}
+
+#[tokio::test]
+async fn a_second_broker_needs_an_operator() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    let why = refusal(site.save("other", "")).await;
+    assert!(why.contains("main.db") && why.contains("tenants switch-broker"), "{why}");
+
+    site.tenants()
+        .await
+        .switch_broker(&Tenant::named("/"), &site.broker("other", "").await)
+        .await
+        .unwrap();
+    site.save("other", "").await.unwrap();
+    refusal(site.save("main", "")).await;
+}
+
+#[tokio::test]
+async fn a_broker_is_known_at_another_address() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    site.save("./main", "").await.unwrap();
+}
+
+#[tokio::test]
+async fn an_emptied_broker_is_admitted() {
+    let site = Site::new();
+    let post = Postrider::connect_with_store(&site.url("main"), &site.url("store")).await.unwrap();
+    post.transport().close(Duration::from_secs(5)).await.unwrap();
+    drop(post);
+    site.empty("main");
+    site.save("main", "").await.unwrap();
+
+    Restore::declare(&*site.store().await, Restored::Broker).await.unwrap();
+    refusal(site.save("other", "")).await;
+}
+
+#[tokio::test]
+async fn a_running_client_keeps_its_broker_known_until_an_operator_switches_it() {
+    let site = Site::new();
+    let (main, store) = (site.broker("main", "").await, site.store().await);
+    let post = Postrider::new(&main).with_store(&store);
+    let save_later = async || {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(11)).await;
+        tokio::time::resume();
+        post.commit(Changes::new().item(ItemChange::put("note", "1", ""))).await
+    };
+    save_later().await.unwrap();
+    let file =
+        postrider::sqlite::rusqlite::Connection::open(site.0.path().join("main.db")).unwrap();
+    let markers = "select name from postrider_broker_exchanges where name like 'postrider.store.%'";
+    let marker: String = file.query_row(markers, [], |row| row.get(0)).unwrap();
+    let other_program = site.broker("main", "").await;
+    other_program
+        .remove(&Topology::new().exchange(Exchange::fanout(marker.clone())))
+        .await
+        .unwrap();
+    save_later().await.unwrap();
+    let is_back = async {
+        while !main.has_exchange(&marker).await.unwrap() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), is_back).await.unwrap();
+
+    let other = site.broker("other", "").await;
+    Tenants::new(&store).switch_broker(&Tenant::named("/"), &other).await.unwrap();
+    refusal(save_later()).await;
+}
+
+#[tokio::test]
+async fn a_durable_store_refuses_a_broker_in_memory() {
+    let site = Site::new();
+    let error = Postrider::connect_with_store("memory://", &site.url("store")).await.unwrap_err();
+    assert!(error.to_string().contains("the broker is in memory"), "{error}");
+    let memory = postrider::connect("memory://").await.unwrap();
+    assert!(OutboxRelay::new(&site.store().await).start(&memory).await.is_err());
+}
+
+#[tokio::test]
+async fn a_tool_means_the_tenant_of_its_prefix_and_broker() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    let (tenants, staging) = (site.tenants().await, Tenant::named("/:staging."));
+    let (main, other) = (site.broker("main", "").await, site.broker("other", "").await);
+    assert_eq!(tenants.scope("", Some(&main)).await.unwrap(), TenantScope::Whole);
+    refusal(tenants.scope("staging.", None)).await;
+    refusal(tenants.scope("", Some(&other))).await;
+
+    tenants.add(&staging).await.unwrap();
+    assert_eq!(tenants.scope("staging.", None).await.unwrap(), TenantScope::One(staging));
+    assert_eq!(tenants.scope("", Some(&main)).await.unwrap(), TenantScope::One(Tenant::named("/")));
+    assert!(matches!(tenants.scope("", None).await.unwrap(), TenantScope::Several(_)));
+}
