@@ -103,7 +103,12 @@ pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
         // Its pauses between retries grow to a minute.
         let name = format!("saga '{}' ", item.number);
         let is_named = case.reports.problems.iter().any(|it| it.message.starts_with(&name));
-        let holds = status.map_or(!submission.is_accepted(), |it| it.is_final() || is_named);
+        // A saga that was named until its hold ended may be in its next step.
+        let late = case.faults_ended + Duration::from_secs(60);
+        let mut runs = case.facts.runs.iter().filter(|run| run.number == item.number);
+        let goes_on = runs.any(|run| run.start > late && run.end == Duration::MAX);
+        let holds =
+            status.map_or(!submission.is_accepted(), |it| it.is_final() || is_named || goes_on);
         case.require(holds, &format!("a saga is {status:?}"), &[item])?;
     }
     for (item, submission) in case.sent(Kind::Call) {

@@ -98,6 +98,10 @@ async fn batch(post: &Postrider, size: u64) {
 }
 
 async fn cancelled_batch(post: &Postrider, size: u64) {
+    // Until the step has committed once, its undo is in doubt after a crash, and waits for an operator.
+    while effects(post, "record/").await.is_empty() {
+        sleep(SECOND / 10).await;
+    }
     let saga = post.saga("batch-2");
     again(async || saga.start(&Batch { size, hangs: true }).await).await;
     sleep(4 * SECOND).await;

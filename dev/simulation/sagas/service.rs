@@ -90,10 +90,14 @@ async fn book(post: Postrider, key: StepKey, part: &'static str) -> Result<(), H
     if part == "trip/car" {
         return Err(HandlerError::rejected("NO_CAR", "no car is left"));
     }
-    Ok(post.commit(effect(format!("{part}/{key}"))).await?)
+    Ok(post.commit_reply(effect(format!("{part}/{key}")), ()).await?)
 }
 
 async fn cancel(post: Postrider, key: StepKey, part: &'static str) -> Result<(), HandlerError> {
+    // This step never commits, so after a crash a commit of its undo would be in doubt.
+    if part == "trip/car" {
+        return Ok(());
+    }
     Ok(post
         .commit(Changes::new().item(ItemChange::delete(EFFECT, format!("{part}/{key}"))))
         .await?)
