@@ -132,10 +132,12 @@ async fn fails_while_another_reader_holds_dead_letters() {
     let world = World::start([letter("BUG", "{}")]).await;
     let queue = format!("dead_letter_{}", world.queue);
     let mut reader = world.transport.consumer(&queue, ConsumerOptions::default()).await.unwrap();
-    let _held = reader.recv().await.unwrap().unwrap();
+    let held = reader.recv().await.unwrap().unwrap();
     let output = output(&world.arguments(&["list"]));
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("cut short"), "{output:?}");
+    // A consumer would subscribe again during the deletion, for which RabbitMQ closes the connection.
+    drop((reader, held));
     world.remove().await;
 }
 
