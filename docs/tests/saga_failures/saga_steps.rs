@@ -41,6 +41,33 @@ async fn the_readable_pages_are_counted() {
         .await;
 }
 
+async fn report(_: usize) -> Result<(), HandlerError> {
+    step("report", async { Ok(()) }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_count_completes_only_with_its_report() {
+    let start =
+        async |post: &Postrider| drop(post.saga(ID).start(&CountBook(Vec::new())).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(count_readable))
+        .run(start, async |post, ending| {
+            ending.is(post.saga::<CountBook>(ID).result().await.ok(), Some(0), None)
+        })
+        .await;
+}
+
+async fn say_hello(_: String, key: String) -> Result<(), HandlerError> {
+    step(key, async { Ok(done("hello")) }).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_completed_greeting_has_been_said() {
+    let start = async |post: &Postrider| post.start_saga("greet", ID, &()).await.unwrap();
+    Scene::new(1, |it| it.saga("greet", greet))
+        .run(start, async |_, ending| ending.has(&[], &["hello"]))
+        .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_page_is_counted_until_its_deadline() {
     #[derive(Serialize, Deserialize, Saga)]
@@ -78,17 +105,32 @@ async fn pay(key: StepKey, name: String) -> Result<(), HandlerError> {
     step(key, async { Ok(done(name)) }).await
 }
 
+async fn notify(key: String) -> Result<(), HandlerError> {
+    step(key, async { Ok(()) }).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_completed_payroll_has_paid_everyone() {
     let start =
         async |post: &Postrider| post.start_saga("payroll", ID, &["ann", "bob"]).await.unwrap();
-    Scene::new(2, |it| it.saga("payroll", payroll))
+    Scene::new(4, |it| it.saga("payroll", payroll))
         .run(start, async |_, ending| {
             if ending.is_completed {
                 ending.has(&[], &["ann", "bob"]);
             }
         })
         .await;
+}
+
+const FIRST_HANGING: i64 = 28;
+
+static HUNG: std::sync::Mutex<std::collections::BTreeSet<i64>> =
+    std::sync::Mutex::new(std::collections::BTreeSet::new());
+
+/// As `fly`, because a server has no virtual time.
+async fn fly_impatiently(saga: Saga, flight: i64) -> Result<i32, HandlerError> {
+    let step = saga.step("take_seat", take_seat, flight).retries(0).timeout(Duration::from_secs(5));
+    step.undo_step(free_seat, flight).await
 }
 
 /// The number of the flight chooses the failure, and whether it comes after the commit.
@@ -98,13 +140,19 @@ async fn take_seat(
     flight: i64,
 ) -> Result<i32, HandlerError> {
     if flight % 2 == 1 {
-        shown_take_seat(post, pool, flight).await?;
+        shown_take_seat(post.clone(), pool.clone(), flight).await?;
+    }
+    if flight >= FIRST_HANGING {
+        let is_first_run = HUNG.lock().unwrap().insert(flight);
+        if is_first_run {
+            std::future::pending::<()>().await;
+        }
+        return shown_take_seat(post, pool, flight).await;
     }
     let class = postrider::ErrorClass::ALL.get(flight as usize / 2).expect("a planted panic");
     Err(HandlerError::new(*class, "a planted error"))
 }
 
-/// A server has no virtual time, so nothing times out here.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
@@ -112,24 +160,47 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
     crate::servers::with_database(async |url| {
         let pool = sqlx::PgPool::connect(&url).await.unwrap();
         let flights =
-            "create table flights as select id::bigint, 10 as free from generate_series(0, 27) id";
+            "create table flights as select id::bigint, 10 as free from generate_series(0, 31) id";
         sqlx::query(flights).execute(&pool).await.unwrap();
         let post = Postrider::open(&url).await.unwrap();
-        let service = post.service("airline").state(pool.clone()).saga("fly", fly);
-        let service = service.sagas(|it| it.hold_failures(Duration::ZERO)).start().await.unwrap();
-        let trip = async |flight: i64| {
-            let seat = post.run_saga::<i32>("fly", &flight.to_string(), &flight).await;
+        let start = async || {
+            let service = post
+                .service("airline")
+                .state(pool.clone())
+                .saga("fly", fly)
+                .saga("hurry", fly_impatiently);
+            service
+                .sagas(|it| it.hold_failures(Duration::ZERO).lease(Duration::from_secs(3)))
+                .start()
+                .await
+                .unwrap()
+        };
+        let trip = async |saga: &str, flight: i64, has_seat: bool| {
+            let seat = post.run_saga::<i32>(saga, &flight.to_string(), &flight).await;
             let free = sqlx::query_scalar("select free from flights where id = $1").bind(flight);
-            let expected = if flight % 2 == 1 { (Some(9), 9) } else { (None, 10) };
+            let expected = if has_seat { (Some(9), 9) } else { (None, 10) };
             assert_eq!(
                 (seat.ok(), free.fetch_one(&pool).await.unwrap()),
                 expected,
                 "flight {flight}"
             );
         };
+        let service = start().await;
         // It shows that the step commits with its result.
-        trip(27).await;
-        futures_util::future::join_all((0..27).map(trip)).await;
+        trip("fly", 27, true).await;
+        trip("hurry", 25, true).await;
+        let failing = (0..25).chain([26]).map(|flight| trip("fly", flight, flight % 2 == 1));
+        let late = (28..30).map(|flight| trip("hurry", flight, flight % 2 == 1));
+        tokio::join!(futures_util::future::join_all(failing), futures_util::future::join_all(late));
+
+        let crash = async {
+            while !(30..32).all(|flight| HUNG.lock().unwrap().contains(&flight)) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            drop(service);
+            start().await
+        };
+        let (service, (), ()) = tokio::join!(crash, trip("fly", 30, true), trip("fly", 31, true));
         service.stop().await;
     })
     .await;
