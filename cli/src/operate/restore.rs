@@ -11,6 +11,7 @@ use super::{
     connection::StoreOption,
     output::{self, name, table},
     services::Services,
+    tenant_option,
 };
 use crate::Result;
 
@@ -92,7 +93,8 @@ pub(crate) async fn run(
         Command::Repair(options) => (options, true),
     };
     let found = services.with(async |transport, _| {
-        let reconciliation = Reconciliation::new(transport, &store).with_changed(changed);
+        let transport = tenant_option::identify(&store, transport).await?;
+        let reconciliation = Reconciliation::new(&transport, &store).with_changed(changed);
         Ok(if repairs { reconciliation.repair().await? } else { reconciliation.check().await? })
     });
     let found = found.await?;

@@ -13,7 +13,7 @@ use crate::{
         to_broker,
     },
     message::{Naming, RouteKind, headers::AGGREGATE_ID},
-    store::OutboxMessage,
+    store::{GuardedStore, OutboxMessage, Store},
     work_queue::default_topology,
 };
 
@@ -24,6 +24,7 @@ const MAX_MISSING_TIME: Duration = Duration::from_secs(10 * 60);
 #[derive(Debug)]
 pub(super) struct Outlet {
     transport: Arc<dyn Transport>,
+    store: Arc<dyn Store>,
     publisher: Arc<dyn Publisher>,
     watches: [Arc<ExchangeWatch>; 5],
     sent: Arc<SentRoutes>,
@@ -34,6 +35,7 @@ pub(super) struct Outlet {
 impl Outlet {
     pub(super) async fn new(
         transport: &Arc<dyn Transport>,
+        store: &Arc<dyn Store>,
         publisher: Arc<dyn Publisher>,
         clock: &Env,
         late_subscribers: Option<LateSubscribers>,
@@ -53,6 +55,7 @@ impl Outlet {
         watches[0].remember().await;
         Self {
             transport: Arc::clone(transport),
+            store: Arc::clone(store),
             publisher,
             watches,
             sent: SentRoutes::of(transport),
@@ -127,6 +130,27 @@ pub(super) async fn publish_in_order(
 
 async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<()> {
     let envelope = message.envelope()?;
+    // An exchange drops what no queue is bound for. Only replies use the default one.
+    let is_event =
+        matches!(&envelope.address, Address::Exchange { exchange, .. } if !exchange.is_empty());
+    let is_intact =
+        async || Result::Ok(!is_event || GuardedStore::check_events(&*outlet.store).await?);
+    let silent = || {
+        Error::new(
+            ErrorKind::Unavailable,
+            "publish",
+            "the broker has not shown that it still has its queues",
+        )
+    };
+    if !is_intact().await? && outlet.transport.health().is_ready() {
+        return Err(silent());
+    }
+    send(outlet, env, envelope).await?;
+    // The message may have waited for a connection, and reached an emptied broker.
+    if is_intact().await? { Ok(()) } else { Err(silent()) }
+}
+
+async fn send(outlet: &Outlet, env: &Env, envelope: Envelope) -> Result<()> {
     let is_known =
         |exchange| outlet.watches.iter().any(|watch| watch.name() == exchange && watch.is_known());
     if envelope.message.headers.get(UNDECLARED).is_some()

@@ -151,7 +151,8 @@ impl OutboxRelay {
         if late_subscribers.is_some() && !may_have_backlog(&*store, &tenant).await {
             late_subscribers = None;
         }
-        let outlet = Arc::new(Outlet::new(transport, publisher, &env, late_subscribers).await);
+        let outlet =
+            Arc::new(Outlet::new(transport, &store, publisher, &env, late_subscribers).await);
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));

@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use postrider::{
     Defaults, ErrorKind, Naming, OutboxRelay, Store, Transport,
-    core::{Exchange, Topology},
+    core::{Address, Envelope, Exchange, Message, Topology},
+    operations::Reconciliation,
     prelude::*,
+    sqlite::rusqlite::Connection,
     store::{ItemChange, Restore, Restored, Tenant, TenantScope, Tenants},
 };
 
@@ -42,16 +44,61 @@ impl Site {
         post.commit(Changes::new().item(ItemChange::put("note", broker, prefix.to_owned()))).await
     }
 
-    /// Deletes the files of a broker that is not open.
-    fn empty(&self, name: &str) {
-        for file in std::fs::read_dir(self.0.path()).unwrap().map(Result::unwrap) {
-            if file.file_name().to_string_lossy().starts_with(name) {
-                std::fs::remove_file(file.path())
-                    .or_else(|_| std::fs::remove_dir_all(file.path()))
-                    .unwrap();
-            }
-        }
+    async fn client(&self, broker: &str) -> Postrider {
+        Postrider::new(&self.broker(broker, "").await).with_store(&self.store().await)
     }
+
+    async fn waiting(&self) -> usize {
+        self.store().await.messages(0, 10).await.unwrap().len()
+    }
+
+    fn file(&self, name: &str) -> Connection {
+        Connection::open(self.0.path().join(format!("{name}.db"))).unwrap()
+    }
+
+    fn markers(&self) -> Vec<String> {
+        let file = self.file("main");
+        let names =
+            "select name from postrider_broker_exchanges where name like 'postrider.store.%'";
+        file.prepare(names)
+            .unwrap()
+            .query_map([], |row| row.get(0))
+            .unwrap()
+            .map(Result::unwrap)
+            .collect()
+    }
+
+    /// Gives the broker `main` these markers, and returns those that it had.
+    async fn replace_markers(&self, new: &[String]) -> Vec<String> {
+        let (old, broker) = (self.markers(), self.broker("main", "").await);
+        let topology = |names: &[String]| {
+            names.iter().cloned().map(Exchange::fanout).fold(Topology::new(), Topology::exchange)
+        };
+        broker.remove(&topology(&old)).await.unwrap();
+        broker.declare(&topology(new)).await.unwrap();
+        old
+    }
+}
+
+fn event() -> Envelope {
+    Envelope::new(Address::exchange("amq.topic", "order.placed"), Message::new("7"))
+}
+
+/// Saves something when the next check of the client is due.
+async fn save_later(post: &Postrider) -> postrider::Result<()> {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(6)).await;
+    tokio::time::resume();
+    post.commit(Changes::new().item(ItemChange::put("note", "1", ""))).await
+}
+
+async fn until(holds: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), waiting).await.unwrap();
 }
 
 async fn refusal<T>(using: impl Future<Output = postrider::Result<T>>) -> String {
@@ -141,58 +188,101 @@ async fn a_second_broker_needs_an_operator() {
     refusal(site.save("main", "")).await;
 }
 
+#[cfg(unix)]
 #[tokio::test]
 async fn a_broker_is_known_at_another_address() {
     let site = Site::new();
+    let running = site.client("main").await;
+    save_later(&running).await.unwrap();
+    std::os::unix::fs::symlink(site.0.path(), site.0.path().join("alias")).unwrap();
+    site.save("alias/main", "").await.unwrap();
+    save_later(&running).await.unwrap();
+    site.save("alias/main", "").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_copy_of_the_broker_gives_way_to_the_real_one() {
+    let site = Site::new();
     site.save("main", "").await.unwrap();
-    site.save("./main", "").await.unwrap();
+    site.file("main").execute("vacuum into ?", [site.0.path().join("copy.db").to_str()]).unwrap();
+    let on_copy = site.client("copy").await;
+    save_later(&on_copy).await.unwrap();
+
+    site.save("main", "").await.unwrap();
+    refusal(save_later(&on_copy)).await;
+    refusal(site.save("copy", "")).await;
+}
+
+#[tokio::test]
+async fn a_stranger_at_the_same_address_gives_way_to_the_real_broker() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    // One file stands for each broker in turn, by its marker.
+    let real = site.replace_markers(&[]).await;
+    site.save("main", "").await.unwrap();
+    let stranger = site.replace_markers(&real).await;
+    site.save("main", "").await.unwrap();
+
+    let real = site.replace_markers(&stranger).await;
+    refusal(site.save("main", "")).await;
+    site.replace_markers(&real).await;
+    site.save("main", "").await.unwrap();
 }
 
 #[tokio::test]
 async fn an_emptied_broker_is_admitted() {
     let site = Site::new();
-    let post = Postrider::connect_with_store(&site.url("main"), &site.url("store")).await.unwrap();
-    post.transport().close(Duration::from_secs(5)).await.unwrap();
-    drop(post);
-    site.empty("main");
     site.save("main", "").await.unwrap();
+    site.replace_markers(&[]).await;
+    site.save("main", "").await.unwrap();
+    let post = site.client("main").await;
+    post.commit(Changes::new().publish("7", event())).await.unwrap();
+    let _relay = OutboxRelay::new(post.store().unwrap()).start(post.transport()).await.unwrap();
+    until(async || site.waiting().await == 0).await;
 
     Restore::declare(&*site.store().await, Restored::Broker).await.unwrap();
     refusal(site.save("other", "")).await;
 }
 
 #[tokio::test]
-async fn a_running_client_keeps_its_broker_known_until_an_operator_switches_it() {
-    let site = Site::new();
-    let (main, store) = (site.broker("main", "").await, site.store().await);
-    let post = Postrider::new(&main).with_store(&store);
-    let save_later = async || {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(11)).await;
-        tokio::time::resume();
-        post.commit(Changes::new().item(ItemChange::put("note", "1", ""))).await
-    };
-    save_later().await.unwrap();
-    let file =
-        postrider::sqlite::rusqlite::Connection::open(site.0.path().join("main.db")).unwrap();
-    let markers = "select name from postrider_broker_exchanges where name like 'postrider.store.%'";
-    let marker: String = file.query_row(markers, [], |row| row.get(0)).unwrap();
-    let other_program = site.broker("main", "").await;
-    other_program
-        .remove(&Topology::new().exchange(Exchange::fanout(marker.clone())))
-        .await
-        .unwrap();
-    save_later().await.unwrap();
-    let is_back = async {
-        while !main.has_exchange(&marker).await.unwrap() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+async fn after_a_loss_of_the_broker_events_wait_for_the_repair() {
+    for is_running in [true, false] {
+        let site = Site::new();
+        let post = site.client("main").await;
+        let publish = || Changes::new().publish("7", event());
+        save_later(&post).await.unwrap();
+        if !is_running {
+            post.commit(publish()).await.unwrap();
         }
-    };
-    tokio::time::timeout(Duration::from_secs(30), is_back).await.unwrap();
+        site.replace_markers(&[]).await;
+        if is_running {
+            let roster = async || {
+                post.store().unwrap().item("postrider.tenants", "").await.unwrap().unwrap()
+            };
+            let before = roster().await;
+            save_later(&post).await.unwrap();
+            until(async || roster().await.version != before.version).await;
+            post.commit(publish()).await.unwrap();
+        }
 
+        let (broker, store) = (site.broker("main", "").await, site.store().await);
+        let relay = OutboxRelay::new(&store).start(&broker).await.unwrap();
+        until(async || relay.stats().retried > 0).await;
+        assert_eq!(site.waiting().await, 1);
+        Restore::declare(&*store, Restored::Broker).await.unwrap();
+        Reconciliation::new(&broker, &store).repair().await.unwrap();
+        until(async || site.waiting().await == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_running_client_is_refused_after_a_switch() {
+    let site = Site::new();
+    let post = site.client("main").await;
+    save_later(&post).await.unwrap();
     let other = site.broker("other", "").await;
-    Tenants::new(&store).switch_broker(&Tenant::named("/"), &other).await.unwrap();
-    refusal(save_later()).await;
+    site.tenants().await.switch_broker(&Tenant::named("/"), &other).await.unwrap();
+    refusal(save_later(&post)).await;
 }
 
 #[tokio::test]

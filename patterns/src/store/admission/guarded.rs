@@ -1,41 +1,26 @@
-//! The store of a client, which checks the client's tenant and broker at its first use, and again while it writes.
+//! The store of a client, which checks the client's tenant and broker before each operation.
 
-use std::{
-    any::Any,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicU8, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, ErrorKind, Result, Transport, recording::DatabaseId, sync::lock};
-use tokio::{sync::watch, time::Instant};
+use postrider_core::{Env, Result, Transport, recording::DatabaseId};
+use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{Applicant, OWN_DATABASE, Use};
-
+use super::{Applicant, Use};
 use crate::store::{
     Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxMessage, OutboxQuery,
     Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
 };
-
-/// How long a program can still write after an operator has replaced its tenant or broker. It is shorter than the interval of presences,
-/// so that each of those renews the check.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// For the crate `postrider`.
 #[derive(Debug)]
 pub struct GuardedStore {
     inner: Arc<dyn Store>,
     /// An error for a broker that no store admits.
-    applicant: Result<Applicant>,
-    /// The highest [`Use`] that was checked completely, or zero.
-    admitted: AtomicU8,
-    checked_at: Mutex<Option<Instant>>,
+    applicant: Result<Arc<Applicant>>,
 }
 
 impl GuardedStore {
@@ -45,22 +30,15 @@ impl GuardedStore {
         transport: &Arc<dyn Transport>,
         is_own_database: bool,
     ) -> Arc<dyn Store> {
-        if store.guard().is_some_and(|it| it.is_for(transport)) {
+        if store.guard().is_some_and(|guard| guard.applicant().is_ok_and(|it| it.is_for(transport)))
+        {
             return Arc::clone(store);
         }
         let inner = Arc::clone(store.guard().map_or(store, Self::inner));
-        let Some(mut applicant) = Applicant::new(&inner, transport).transpose() else {
-            return inner;
-        };
-        if let Some(applicant) = applicant.as_mut().ok().filter(|_| is_own_database) {
-            OWN_DATABASE.clone_into(&mut applicant.address);
+        match Applicant::new(&inner, transport, is_own_database).transpose() {
+            Some(applicant) => Arc::new(Self { inner, applicant }),
+            None => inner,
         }
-        Arc::new(Self {
-            inner,
-            applicant,
-            admitted: AtomicU8::new(0),
-            checked_at: Mutex::default(),
-        })
     }
 
     /// Checks a store from [`around`](Self::around) now. Without `may_write`, it does not enter a first tenant or broker.
@@ -73,45 +51,22 @@ impl GuardedStore {
         guard.check(if may_write { Use::Write } else { Use::Read }).await
     }
 
+    /// Fails while the events of the outbox must wait, because the broker has lost its queues. Returns false if that is unknown.
+    pub(crate) async fn check_events(store: &dyn Store) -> Result<bool> {
+        let Some(guard) = store.guard() else { return Ok(true) };
+        guard.applicant()?.check_events().await
+    }
+
     pub(in crate::store) const fn inner(&self) -> &Arc<dyn Store> {
         &self.inner
     }
 
-    pub(super) fn is_for(&self, transport: &Arc<dyn Transport>) -> bool {
-        self.applicant.as_ref().is_ok_and(|it| {
-            it.tenant == Tenant::of(transport)
-                && it.transport.messaging_system() == transport.messaging_system()
-                && it.transport.url() == transport.url()
-        })
+    pub(super) fn applicant(&self) -> Result<&Arc<Applicant>> {
+        self.applicant.as_ref().map_err(Clone::clone)
     }
 
-    pub(super) async fn check(&self, usage: Use) -> Result<()> {
-        let applicant = self.applicant.as_ref().map_err(Clone::clone)?;
-        let is_admitted = self.admitted.load(Relaxed) >= usage as u8;
-        let is_due = usage == Use::Write && self.take_turn(applicant.transport.env().now());
-        if is_admitted && !is_due {
-            return Ok(());
-        }
-        // Boxed, because this future is part of that of each operation.
-        match Box::pin(applicant.check(usage)).await {
-            Ok(true) => _ = self.admitted.fetch_max(usage as u8, Relaxed),
-            Err(error) if !is_admitted || error.kind() == ErrorKind::Mismatch => {
-                self.admitted.store(0, Relaxed);
-                return Err(error);
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Returns true once in each interval.
-    fn take_turn(&self, now: Instant) -> bool {
-        let mut last = lock(&self.checked_at);
-        let is_due = last.is_none_or(|last| now >= last + RECHECK_INTERVAL);
-        if is_due {
-            *last = Some(now);
-        }
-        is_due
+    async fn check(&self, usage: Use) -> Result<()> {
+        self.applicant()?.check(usage).await
     }
 }
 

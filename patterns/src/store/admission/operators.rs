@@ -5,13 +5,14 @@ use std::sync::Arc;
 use postrider_core::{Error, ErrorKind, Result, Transport};
 
 use super::{
-    Applicant, Roster, Use,
+    Roster, Use,
+    binding::Binding,
     marker::{Answer, Marker, address_of},
-    roster::Binding,
+    recognition::Candidate,
 };
 use crate::{
     background::repeat_on_conflict,
-    store::{Tenant, Tenants, needs_polling},
+    store::{Restore, Restored, Tenant, Tenants, needs_polling},
 };
 
 /// Whose work a tool acts on. [`Tenants::scope`] returns it.
@@ -48,7 +49,7 @@ impl Tenants {
         self.change(|roster| _ = roster.tenants.entry(tenant.clone()).or_default()).await
     }
 
-    /// Makes this broker that of a tenant. Programs on its earlier broker no longer start, and within 10 seconds no longer write. Not cancellation safe,
+    /// Makes this broker that of a tenant. Programs on its earlier broker no longer start, and within 5 seconds no longer write. Not cancellation safe,
     /// but it can be repeated.
     ///
     /// # Errors
@@ -68,16 +69,21 @@ impl Tenants {
             );
             return Err(Error::new(ErrorKind::NotFound, "switch the broker", why));
         }
-        let (answer, binding) =
-            Applicant::of(self.store(), transport, tenant.clone()).new_binding().await;
-        if answer == Answer::Later {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                "switch the broker",
-                "the broker does not answer",
-            ));
-        }
-        self.change(|roster| _ = roster.tenants.insert(tenant.clone(), binding.clone())).await
+        let candidate = Candidate::new(self.store(), transport, tenant.clone(), false);
+        let mut binding = candidate.new_binding().await.ok_or_else(|| {
+            Error::new(ErrorKind::Unavailable, "switch the broker", "the broker does not answer")
+        })?;
+        let restore = Restore::latest(&**self.store()).await?;
+        let is_lost = restore.is_some_and(|it| {
+            it.restored == Restored::Broker && it.holds_until() > self.store().timestamp()
+        });
+        binding.holds_events = is_lost && candidate.has_backlog().await?;
+        self.change(|roster| {
+            let mut binding = binding.clone();
+            binding.holds_events |= roster.binding(tenant).is_some_and(|it| it.holds_events);
+            roster.tenants.insert(tenant.clone(), Some(binding));
+        })
+        .await
     }
 
     /// For `postrider migrate`: records the broker of a listed tenant, so that no other broker can come first.
@@ -134,6 +140,20 @@ impl Tenants {
             }
             _ => Ok(TenantScope::Several(found)),
         }
+    }
+
+    /// Lets the relays publish the events that have waited since the broker lost its queues.
+    pub(crate) async fn release_events(&self, tenant: &Tenant) -> Result<()> {
+        let roster = Roster::stored(&**self.store()).await?;
+        if !roster.is_some_and(|it| it.binding(tenant).is_some_and(|it| it.holds_events)) {
+            return Ok(());
+        }
+        self.change(|roster| {
+            if let Some(Some(binding)) = roster.tenants.get_mut(tenant) {
+                binding.holds_events = false;
+            }
+        })
+        .await
     }
 
     /// Lists `to` in place of `from`. The first program of a new tenant enters its broker.

@@ -1,27 +1,14 @@
 //! The stored list of the tenants that may use a store, each with its broker.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use postrider_core::Result;
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
 
+use super::binding::Binding;
 use crate::store::{
     Changes, Counting, Expected, ItemChange, ItemQuery, Store, Tenant, Tenants, decode, encode,
     kinds::{MEMBER, ROSTER},
 };
-
-/// The broker of a tenant.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::store) struct Binding {
-    /// It names the [marker](super::marker). `None` if the programs may not declare one.
-    pub(super) id: Option<Uuid>,
-    /// Where programs have reached the broker.
-    pub(super) addresses: BTreeSet<String>,
-}
 
 /// One item holds it, so that only one of two new tenants becomes the first.
 #[derive(Debug)]
@@ -55,6 +42,10 @@ impl Roster {
             version: Some(item.version),
             members: Vec::new(),
         }))
+    }
+
+    pub(super) fn binding(&self, tenant: &Tenant) -> Option<&Binding> {
+        self.tenants.get(tenant)?.as_ref()
     }
 
     pub(super) const fn is_stored(&self) -> bool {
