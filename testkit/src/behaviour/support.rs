@@ -79,6 +79,16 @@ impl TestContext {
         let mut events = connection.transport.events();
         connection.cut().await;
         self.wait_for_restored(&mut events, epoch).await;
+        self.wait_until_nothing_is_missing(connection).await;
+    }
+
+    /// `Restored` does not wait for what a slow broker has not restored yet.
+    pub(super) async fn wait_until_nothing_is_missing(&self, connection: &Connection) {
+        self.eventually("nothing is missing", async || {
+            let health = connection.transport.health();
+            if health.missing.is_empty() { Ok(()) } else { Err(format!("{health:?}")) }
+        })
+        .await;
     }
 
     pub(super) async fn wait_until_ready(&self, transport: &Arc<dyn Transport>) {

@@ -160,7 +160,10 @@ async fn recovers_from_connection_loss_during_alarm(ctx: TestContext) {
     let mut traffic = Traffic::start(&ctx, from, to, 5_000).await;
     traffic.wait_for_verdicts(1_000).await;
     ctx.begin(Fault::Alarm).await;
-    ctx.reconnect(&victim, 2).await;
+    // The alarm may keep a resource missing.
+    let mut events = victim.transport.events();
+    victim.cut().await;
+    ctx.wait_for_restored(&mut events, 2).await;
     ctx.end(Fault::Alarm).await;
     traffic.check(&ctx, 2 * WINDOW, Duplicates::Redelivered).await;
 }

@@ -83,6 +83,7 @@ async fn does_not_restore_consumer_dropped_after_loss(ctx: TestContext) {
     victim.cut().await;
     drop(dropped);
     ctx.wait_for_restored(&mut events, 2).await;
+    ctx.wait_until_nothing_is_missing(&victim).await;
     drop(held);
     ctx.wait_for_consumers(&left, 0).await;
     ctx.wait_for_ready(&left, 2).await;

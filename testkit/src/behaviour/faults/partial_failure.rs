@@ -130,11 +130,7 @@ async fn wait_until_restored(
     };
     ctx.wait_for_event_within(RESTORED_WITHIN, events, "ResourceRestored", restored).await;
     receives_again(ctx, queue, reader).await;
-    ctx.eventually("nothing is missing", async || {
-        let health = victim.transport.health();
-        if health.missing.is_empty() { Ok(()) } else { Err(format!("{health:?}")) }
-    })
-    .await;
+    ctx.wait_until_nothing_is_missing(victim).await;
 }
 
 async fn receives_again(ctx: &TestContext, queue: &str, reader: &mut TestConsumer) {
