@@ -259,6 +259,17 @@ async fn an_empty_broker_gets_the_delayed_tasks_of_the_store() {
     world.delay("a").await;
     empty.serve().await.stop().await;
     let restore = |command| ["restore", command, "--store", &world.url, "--broker", &empty.url];
+    assert!(fail(1, &restore("repair")).contains("the store belongs to"));
+    run(&[
+        "tenants",
+        "switch-broker",
+        "--force",
+        "--yes",
+        "--store",
+        &world.url,
+        "--broker",
+        &empty.url,
+    ]);
     assert!(fail(1, &restore("repair")).contains("declare the restore first"));
     world.run("restore declare broker");
     assert_eq!(output(&restore("check")).status.code(), Some(1));

@@ -193,6 +193,16 @@ async fn a_late_restore_is_repaired_before_any_instance_has_started() {
     let error = fail(1, &world.words("restore declare broker --lost-at 2999-01-01T00:00:00Z"));
     assert!(error.contains("in the future"), "{error}");
     assert!(world.run("restore declare broker --lost-at 0s").0.contains("the time of the loss"));
+    run(&[
+        "tenants",
+        "switch-broker",
+        "--force",
+        "--yes",
+        "--store",
+        &world.url,
+        "--broker",
+        &empty.url,
+    ]);
     let repair = ["restore", "repair", "--store", &world.url, "--broker", &empty.url];
     assert!(run(&repair).contains("repaired"));
     assert_eq!(world.json("changes --subject a")[0]["outcome"], "published again");
