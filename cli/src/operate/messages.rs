@@ -8,7 +8,7 @@ use postrider::{
     dead_letters::DeadMessage,
     operations::Proposal,
     outbox::{OutboxStatus, UnpublishedMessage},
-    store::OutboxMessage,
+    store::{OutboxMessage, Tenants},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -54,6 +54,11 @@ enum Command {
     },
     /// Return messages to the outbox, so that a running service publishes them
     Publish(Selection),
+    /// Publish the messages that wait because the broker is new or was emptied. Start all services first
+    Release {
+        #[command(flatten)]
+        tenant: TenantOption,
+    },
     /// Delete messages
     Discard {
         #[command(flatten)]
@@ -98,6 +103,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         }
         Command::List { after, max, json, .. } => return list(&store, after, max, json).await,
         Command::Show { id } => return show(&*store, id).await,
+        Command::Release { tenant } => return release(&store, &tenant).await,
         Command::Publish(selection) => {
             let ids = selection.ids(&store).await?;
             (UnpublishedMessage::publish_all(&*store, &ids).await, "returned to the outbox")
@@ -111,6 +117,18 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         }
     };
     Ok(format!("{} {done}\n", changed.map_err(|error| error.message().to_owned())?))
+}
+
+async fn release(store: &Arc<dyn Store>, tenant: &TenantOption) -> Result<String> {
+    let (tenants, mut was_held) = (Tenants::new(store), false);
+    let selected = match tenant.for_change(store, Services::of_environment()).await? {
+        Some(tenant) => vec![tenant],
+        None => tenants.admitted().await?,
+    };
+    for tenant in &selected {
+        was_held |= tenants.release_outbox(tenant).await?;
+    }
+    Ok(if was_held { "the outbox is released\n" } else { "the outbox was not held\n" }.to_owned())
 }
 
 async fn list(store: &Arc<dyn Store>, after: u64, max: usize, json: bool) -> Result<String> {

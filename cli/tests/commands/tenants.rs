@@ -146,6 +146,25 @@ async fn a_migration_records_the_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn releases_the_outbox_after_a_switch() {
+    let folder = tempfile::tempdir().unwrap();
+    let [old, new] =
+        ["old", "new"].map(|it| format!("sqlite:{}", folder.path().join(it).display()));
+    let invoice = Envelope::new(Address::queue("invoices"), Message::new("7"));
+    Postrider::open(&old)
+        .await
+        .unwrap()
+        .commit(Changes::new().publish("7", invoice))
+        .await
+        .unwrap();
+    run(&["migrate", "--broker", &new]);
+    run(&["tenants", "switch-broker", "--yes", "--store", &old, "--broker", &new]);
+    for expected in ["the outbox is released\n", "the outbox was not held\n"] {
+        assert_eq!(run(&["messages", "release", "--store", &old]), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn a_store_follows_only_the_broker_to_which_it_was_switched() {
     in_new_database(async |store| {

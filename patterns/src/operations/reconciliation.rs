@@ -104,7 +104,7 @@ impl Reconciliation {
 
     /// As [`check`](Self::check), but it has repaired those that are [repairable](Disagreement::is_repairable).
     ///
-    /// It also releases the events that the outbox holds after the broker has lost its queues, so start all subscribers first.
+    /// It also [releases the outbox](Tenants::release_outbox), so start all subscribers first.
     /// The tasks of a queue that does not exist yet are published once a worker or submitter has declared it. Not cancellation
     /// safe, but it can be repeated.
     ///
@@ -115,7 +115,7 @@ impl Reconciliation {
         let why = "a repair depends on which side has gone back; declare the restore first";
         let restore =
             self.restore().await?.ok_or_else(|| Error::new(ErrorKind::Invalid, "repair", why))?;
-        Tenants::new(&self.store).release_events(&Tenant::of(&self.transport)).await?;
+        Tenants::new(&self.store).release_outbox(&Tenant::of(&self.transport)).await?;
         Pass { of: self, restore: Some(restore), repairs: true, found: Vec::new() }.run().await
     }
 

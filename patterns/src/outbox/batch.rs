@@ -1,8 +1,8 @@
 use std::{iter::once, sync::Arc, time::Duration};
 
 use postrider_core::{
-    Address, Env, Envelope, Error, ErrorKind, Exchange, Publisher, Result, Topology, Transport,
-    Verdict,
+    Address, ConnectionState, Env, Envelope, Error, ErrorKind, Exchange, Publisher, Result,
+    Topology, Transport, Verdict,
 };
 
 use super::late_subscribers::LateSubscribers;
@@ -61,6 +61,10 @@ impl Outlet {
             sent: SentRoutes::of(transport),
             late_subscribers,
         }
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        self.transport.health().state != ConnectionState::Reconnecting
     }
 
     async fn declare(&self, topology: impl FnOnce(&Naming) -> Topology) -> Result<()> {
@@ -133,8 +137,7 @@ async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<
     // An exchange drops what no queue is bound for. Only replies use the default one.
     let is_event =
         matches!(&envelope.address, Address::Exchange { exchange, .. } if !exchange.is_empty());
-    let is_intact =
-        async || Result::Ok(!is_event || GuardedStore::check_events(&*outlet.store).await?);
+    let is_intact = async || GuardedStore::check_message(&*outlet.store, is_event).await;
     let silent = || {
         Error::new(
             ErrorKind::Unavailable,
@@ -147,7 +150,7 @@ async fn publish(outlet: &Outlet, env: &Env, message: &OutboxMessage) -> Result<
     }
     send(outlet, env, envelope).await?;
     // The message may have waited for a connection, and reached an emptied broker.
-    if is_intact().await? { Ok(()) } else { Err(silent()) }
+    if !is_event || is_intact().await? { Ok(()) } else { Err(silent()) }
 }
 
 async fn send(outlet: &Outlet, env: &Env, envelope: Envelope) -> Result<()> {

@@ -21,7 +21,14 @@ use super::{
 use crate::store::{
     ABSENT_AFTER, Board, Lease, Reporter, StoreFeature, Tenant, Tenants,
     kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
+    needs_polling,
 };
+
+/// How often a relay looks at its connection.
+const LOOKS_PER_LEASE: u32 = 4;
+
+/// How long a relay without a connection leaves its leases to the others.
+const TURN_OF_OTHERS: Duration = Duration::from_secs(2);
 
 /// How often a relay without the common lease checks its owner.
 const OWNER_INTERVAL: Duration = Duration::from_millis(500);
@@ -75,12 +82,38 @@ impl Leader {
 
     /// Publishes until `stop`. Fails if the transport was closed.
     pub(super) async fn run(&self, stop: &CancellationToken) -> Result<()> {
+        loop {
+            tokio::select! {
+                biased;
+                ended = self.compete(stop) => return ended,
+                () = self.cut_off() => {}
+            }
+            self.release().await;
+            if stop.run_until_cancelled(sleep(TURN_OF_OTHERS)).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn compete(&self, stop: &CancellationToken) -> Result<()> {
         let ended = if self.link.store.supports(StoreFeature::Tenants) {
             self.own.run(stop, || self.lead(stop)).await
         } else {
             self.common.run(stop, || self.session(vec![Tenant::default()], stop)).await
         };
         ended.unwrap_or(Ok(()))
+    }
+
+    /// Ends when the connection has been lost for about the time of a lease. Another process may still reach the broker.
+    async fn cut_off(&self) {
+        if !needs_polling(&*self.link.store) {
+            return pending().await;
+        }
+        let mut misses = 0;
+        while misses <= LOOKS_PER_LEASE {
+            sleep(self.lease_time / LOOKS_PER_LEASE).await;
+            misses = if self.link.outlet.is_connected() { 0 } else { misses + 1 };
+        }
     }
 
     /// Publishes what can be published now, unless another relay is active.

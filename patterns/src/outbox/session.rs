@@ -16,7 +16,9 @@ use super::{
 use crate::{
     background::{Backoff, SEARCH_PAUSE_FACTOR},
     consumer::{Count, Counters},
-    store::{Changes, OutboxQuery, QueuedMessage, Reporter, Store, Tenant, kinds::OUTBOX},
+    store::{
+        Changes, GuardedStore, OutboxQuery, QueuedMessage, Reporter, Store, Tenant, kinds::OUTBOX,
+    },
 };
 
 /// The number of messages that are read at once, depending on their size.
@@ -214,7 +216,7 @@ impl<'a> Session<'a> {
             query.max = read.max;
         }
         let start = self.link.env.now();
-        let page = self.link.store.outbox(&query).await;
+        let page = GuardedStore::messages_to_publish(&*self.link.store, &query).await;
         let Some(mut page) = self.check(self.reads.clone(), page).await else { return };
         let now = self.link.env.now();
         let last_id = page.last().map_or(query.after, |queued| queued.message.id);

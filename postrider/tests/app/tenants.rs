@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use postrider::{
     Defaults, ErrorKind, Naming, OutboxRelay, Store, Transport,
-    core::{Address, Envelope, Exchange, Message, Topology},
+    core::{Address, Envelope, Exchange, Message, Queue, Topology},
     operations::Reconciliation,
     prelude::*,
     sqlite::rusqlite::Connection,
@@ -54,6 +54,12 @@ impl Site {
 
     fn file(&self, name: &str) -> Connection {
         Connection::open(self.0.path().join(format!("{name}.db"))).unwrap()
+    }
+
+    fn copy_broker(&self) {
+        self.file("main")
+            .execute("vacuum into ?", [self.0.path().join("copy.db").to_str()])
+            .unwrap();
     }
 
     fn markers(&self) -> Vec<String> {
@@ -204,7 +210,7 @@ async fn a_broker_is_known_at_another_address() {
 async fn a_copy_of_the_broker_gives_way_to_the_real_one() {
     let site = Site::new();
     site.save("main", "").await.unwrap();
-    site.file("main").execute("vacuum into ?", [site.0.path().join("copy.db").to_str()]).unwrap();
+    site.copy_broker();
     let on_copy = site.client("copy").await;
     save_later(&on_copy).await.unwrap();
 
@@ -245,34 +251,85 @@ async fn an_emptied_broker_is_admitted() {
 }
 
 #[tokio::test]
-async fn after_a_loss_of_the_broker_events_wait_for_the_repair() {
-    for is_running in [true, false] {
+async fn the_outbox_waits_after_a_broker_was_emptied_or_replaced() {
+    for case in ["running", "declared", "backlog", "switch", "copy"] {
         let site = Site::new();
-        let post = site.client("main").await;
-        let publish = || Changes::new().publish("7", event());
+        let (post, store) = (site.client("main").await, site.store().await);
+        let task = Envelope::new(Address::queue("jobs"), Message::new("8"));
+        let messages = || Changes::new().publish("7", event()).publish("8", task.clone());
         save_later(&post).await.unwrap();
-        if !is_running {
-            post.commit(publish()).await.unwrap();
+        if !["running", "declared"].contains(&case) {
+            store.commit(messages()).await.unwrap();
         }
-        site.replace_markers(&[]).await;
-        if is_running {
-            let roster = async || {
-                post.store().unwrap().item("postrider.tenants", "").await.unwrap().unwrap()
-            };
+        let name = if ["switch", "copy"].contains(&case) { case } else { "main" };
+        match case {
+            "copy" => site.copy_broker(),
+            "switch" => Tenants::new(&store)
+                .switch_broker(&Tenant::named("/"), &site.broker(name, "").await)
+                .await
+                .unwrap(),
+            _ => drop(site.replace_markers(&[]).await),
+        }
+        if case == "running" {
+            let roster =
+                async || store.item("postrider.tenants", "").await.unwrap().unwrap().version;
             let before = roster().await;
             save_later(&post).await.unwrap();
-            until(async || roster().await.version != before.version).await;
-            post.commit(publish()).await.unwrap();
+            until(async || roster().await != before).await;
+        } else if case == "declared" {
+            Restore::declare(&*store, Restored::Broker).await.unwrap();
         }
 
-        let (broker, store) = (site.broker("main", "").await, site.store().await);
+        let broker = site.broker(name, "").await;
+        broker.declare(&Topology::new().queue(Queue::durable("jobs"))).await.unwrap();
         let relay = OutboxRelay::new(&store).start(&broker).await.unwrap();
-        until(async || relay.stats().retried > 0).await;
-        assert_eq!(site.waiting().await, 1);
-        Restore::declare(&*store, Restored::Broker).await.unwrap();
-        Reconciliation::new(&broker, &store).repair().await.unwrap();
+        if ["running", "declared"].contains(&case) {
+            store.commit(messages()).await.unwrap();
+        }
+        // The task waits too unless the broker is surely the right one.
+        let held = if ["backlog", "copy"].contains(&case) { 2 } else { 1 };
+        until(async || relay.stats().retried >= 4 && site.waiting().await <= held).await;
+        assert_eq!(site.waiting().await, held, "{case}");
+        if case == "declared" {
+            Reconciliation::new(&broker, &store).repair().await.unwrap();
+        } else {
+            assert!(Tenants::new(&store).release_outbox(&Tenant::named("/")).await.unwrap());
+        }
         until(async || site.waiting().await == 0).await;
     }
+}
+
+#[tokio::test]
+async fn the_relay_of_a_copy_publishes_nothing_once_the_real_broker_is_back() {
+    let site = Site::new();
+    site.save("main", "").await.unwrap();
+    site.copy_broker();
+    let (copy, store) = (site.broker("copy", "").await, site.store().await);
+    let relay = OutboxRelay::new(&store).start(&copy).await.unwrap();
+    site.client("main").await.commit(Changes::new().publish("7", event())).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!((relay.stats().acked, site.waiting().await), (0, 1));
+}
+
+#[tokio::test]
+async fn a_relay_without_a_connection_lets_another_take_over() {
+    let (site, broker) =
+        (Site::new(), postrider::inmemory::Broker::new(postrider::core::Env::system()));
+    let [cut_off, healthy] =
+        [(); 2].map(|()| Arc::new(postrider::inmemory::InMemory::connect_to(&broker).unwrap()));
+    let store = site.store().await;
+    let start = async |transport: Arc<dyn Transport>| {
+        OutboxRelay::new(&store).lease(Duration::from_secs(1)).start(&transport).await.unwrap()
+    };
+    let publish = async || {
+        store.commit(Changes::new().publish("7", event())).await.unwrap();
+        until(async || site.waiting().await == 0).await;
+    };
+    let _first = start(cut_off.clone()).await;
+    publish().await;
+    let _second = start(healthy).await;
+    cut_off.lose_connection();
+    publish().await;
 }
 
 #[tokio::test]

@@ -117,7 +117,7 @@ async fn record_broker(
 ) -> Result<()> {
     let admitted = tenants.admitted().await?;
     for tenant in admitted.iter().filter(|_| was_broker || admitted.len() == 1) {
-        tenants.switch_broker(tenant, transport).await?;
+        tenants.follow_move(tenant, transport).await?;
     }
     Ok(())
 }

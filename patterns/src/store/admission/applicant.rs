@@ -9,14 +9,16 @@ use postrider_core::{Error, ErrorKind, Result, Transport, sync::lock};
 use tokio::time::Instant;
 
 use super::{
-    RECHECK_INTERVAL, Roster, STORE_TIMEOUT, Use, binding::Binding, recognition::Candidate,
+    RECHECK_INTERVAL, Roster, STORE_TIMEOUT, Use,
+    binding::{Binding, Hold},
+    recognition::Candidate,
 };
 use crate::{
     background::repeat_on_conflict,
     store::{Store, StoreFeature, Tenant, needs_polling},
 };
 
-/// How soon the relay asks again while events are held.
+/// How soon the relay asks again while messages are held.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// A program that wants to use a store.
@@ -36,8 +38,8 @@ struct State {
     binding: Option<Binding>,
     next_check: Option<Instant>,
     /// As the store has recorded it, also if the broker has not answered.
-    holds_events: bool,
-    /// Until then, the relay relies on `holds_events`.
+    hold: Hold,
+    /// Until then, the relay relies on `hold`.
     trusted_until: Option<Instant>,
     /// When the broker last failed to answer.
     silent_at: Option<Instant>,
@@ -90,8 +92,8 @@ impl Applicant {
         }
     }
 
-    /// Fails while the events of the outbox must wait. Returns false if the broker has not answered lately, and so may have been emptied.
-    pub(super) async fn check_events(&self) -> Result<bool> {
+    /// Fails while such a message of the outbox must wait. Returns false if the broker has not answered lately, and so may have been emptied.
+    pub(super) async fn check_message(&self, is_event: bool) -> Result<bool> {
         let started = self.now();
         let is_trusted = || lock(&self.state).trusted_until.is_some_and(|it| started < it);
         // The relay sets a message aside after most other errors.
@@ -103,13 +105,35 @@ impl Applicant {
                 Box::pin(self.verify()).await.map_err(|error| waits(&error.to_string()))?;
             }
         }
-        if lock(&self.state).holds_events {
-            return Err(waits(
-                "the broker has lost its queues, so events wait for their subscribers. Start all services again, and then run \
-                 `postrider restore declare broker` and `postrider restore repair`",
-            ));
+        let hold = lock(&self.state).hold;
+        let cause = match hold {
+            Hold::All => {
+                "the broker is empty or a copy, so the stored messages may be meant for another one. If it is the right one, start"
+            }
+            Hold::Events if is_event => {
+                "the broker is new or has lost its queues, so events would miss their subscribers. Start"
+            }
+            _ => return Ok(!is_event || is_trusted()),
+        };
+        Err(waits(&format!(
+            "{cause} all services on it, and then run `postrider messages release`"
+        )))
+    }
+
+    /// Call it after reading the outbox. While the real broker can take its place back, the messages may be those of its programs.
+    pub(super) async fn check_in_place(&self) -> Result<()> {
+        let (now, own) = (self.candidate.store.timestamp(), lock(&self.state).binding.clone());
+        if own.is_none_or(|it| it.predecessors(now).next().is_none()) || self.is_recorded().await? {
+            return Ok(());
         }
-        Ok(is_trusted())
+        let _turn = self.turn.lock().await;
+        self.verify().await
+    }
+
+    /// Whether the store still has the marker under which this program runs.
+    async fn is_recorded(&self) -> Result<bool> {
+        let recorded = self.roster().await?.binding(&self.candidate.tenant).map(|it| it.id);
+        Ok(recorded == lock(&self.state).binding.as_ref().map(|it| it.id))
     }
 
     fn now(&self) -> Instant {
@@ -155,11 +179,7 @@ impl Applicant {
 
     /// The write waits for the broker only if the store has recorded another one.
     async fn recheck(self: &Arc<Self>) -> Result<()> {
-        let is_same = self.roster().await.is_ok_and(|roster| {
-            let recorded = roster.binding(&self.candidate.tenant).map(|it| it.id);
-            recorded == lock(&self.state).binding.as_ref().map(|it| it.id)
-        });
-        if is_same {
+        if self.is_recorded().await.unwrap_or(false) {
             let own = Arc::clone(self);
             tokio::spawn(async move {
                 let Ok(_turn) = own.turn.try_lock() else { return };
@@ -181,12 +201,12 @@ impl Applicant {
         match verified {
             Ok(Some(binding)) => {
                 // A relay that keeps its lease then never waits for a check.
-                let validity = if binding.holds_events {
-                    RETRY_PAUSE
-                } else {
+                let validity = if binding.hold == Hold::Nothing {
                     RECHECK_INTERVAL + STORE_TIMEOUT
+                } else {
+                    RETRY_PAUSE
                 };
-                state.holds_events = binding.holds_events;
+                state.hold = binding.hold;
                 (state.admitted, state.binding) = (Some(Use::Write), Some(binding));
                 (state.next_check, state.trusted_until) =
                     (Some(now + RECHECK_INTERVAL), Some(now + validity));
@@ -207,7 +227,7 @@ impl Applicant {
         let Candidate { store, tenant, .. } = &self.candidate;
         let mut roster = self.roster().await?;
         let (old, own) = (roster.binding(tenant).cloned(), lock(&self.state).binding.clone());
-        lock(&self.state).holds_events |= old.as_ref().is_some_and(|it| it.holds_events);
+        lock(&self.state).hold = old.as_ref().map(|it| it.hold).unwrap_or_default();
         let new = self.candidate.recognize(old.as_ref(), own.as_ref()).await?;
         let recorded = new.clone().or_else(|| old.clone());
         if recorded == old && roster.is_stored() {

@@ -12,14 +12,24 @@ const MAX_ADDRESSES: usize = 32;
 /// How long a broker can take its place back. A forgotten program on an old broker must not lock out the new one for ever.
 const OBJECTION_TIME: TimeDelta = TimeDelta::days(1);
 
+/// Which messages of the outbox wait for an operator.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Hold {
+    #[default]
+    Nothing,
+    /// The broker lacks the queues of subscribers that have not started on it.
+    Events,
+    /// The broker may be another one than that for which they were stored.
+    All,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::store) struct Binding {
     /// It names the [marker](super::marker). `None` if the programs may not declare one.
     pub(super) id: Option<Uuid>,
     /// Where programs have reached the broker.
     pub(super) addresses: BTreeSet<String>,
-    /// Whether the broker has lost its queues, so that the events of the outbox would miss subscribers.
-    pub(super) holds_events: bool,
+    pub(super) hold: Hold,
     /// Whether two brokers had one address, which therefore proves nothing.
     pub(super) is_contested: bool,
     /// The bindings that programs have replaced, the oldest first.
@@ -42,6 +52,11 @@ impl Binding {
             self.addresses.pop_first();
         }
         self.addresses.insert(address.to_owned());
+        self
+    }
+
+    pub(super) fn holding(mut self, hold: Hold) -> Self {
+        self.hold = self.hold.max(hold);
         self
     }
 

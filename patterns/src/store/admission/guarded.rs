@@ -51,10 +51,22 @@ impl GuardedStore {
         guard.check(if may_write { Use::Write } else { Use::Read }).await
     }
 
-    /// Fails while the events of the outbox must wait, because the broker has lost its queues. Returns false if that is unknown.
-    pub(crate) async fn check_events(store: &dyn Store) -> Result<bool> {
+    /// Fails while such a message of the outbox must wait for an operator. Returns false if that is unknown.
+    pub(crate) async fn check_message(store: &dyn Store, is_event: bool) -> Result<bool> {
         let Some(guard) = store.guard() else { return Ok(true) };
-        guard.applicant()?.check_events().await
+        guard.applicant()?.check_message(is_event).await
+    }
+
+    /// Reads the outbox for a relay, and fails if another broker has taken the place of its own.
+    pub(crate) async fn messages_to_publish(
+        store: &dyn Store,
+        query: &OutboxQuery,
+    ) -> Result<Vec<QueuedMessage>> {
+        let messages = store.outbox(query).await?;
+        if let Some(guard) = store.guard().filter(|_| !messages.is_empty()) {
+            Box::pin(guard.applicant()?.check_in_place()).await?;
+        }
+        Ok(messages)
     }
 
     pub(in crate::store) const fn inner(&self) -> &Arc<dyn Store> {

@@ -6,13 +6,13 @@ use postrider_core::{Error, ErrorKind, Result, Transport};
 
 use super::{
     Roster, Use,
-    binding::Binding,
+    binding::{Binding, Hold},
     marker::{Answer, Marker, address_of},
     recognition::Candidate,
 };
 use crate::{
     background::repeat_on_conflict,
-    store::{Restore, Restored, Tenant, Tenants, needs_polling},
+    store::{Tenant, Tenants, needs_polling},
 };
 
 /// Whose work a tool acts on. [`Tenants::scope`] returns it.
@@ -49,8 +49,10 @@ impl Tenants {
         self.change(|roster| _ = roster.tenants.entry(tenant.clone()).or_default()).await
     }
 
-    /// Makes this broker that of a tenant. Programs on its earlier broker no longer start, and within 5 seconds no longer write. Not cancellation safe,
-    /// but it can be repeated.
+    /// Makes this broker that of a tenant. Programs on its earlier broker no longer start, and within 5 seconds no longer write.
+    ///
+    /// If the outbox is not empty, or a loss of the broker is declared, events wait for [`release_outbox`](Self::release_outbox). Not
+    /// cancellation safe, but it can be repeated.
     ///
     /// # Errors
     ///
@@ -62,28 +64,35 @@ impl Tenants {
         tenant: &Tenant,
         transport: &Arc<dyn Transport>,
     ) -> Result<()> {
-        let admitted = self.admitted().await?;
-        if !admitted.contains(tenant) {
+        let candidate = Candidate::new(self.store(), transport, tenant.clone(), false);
+        let has_events = candidate.has_backlog().await? || candidate.is_loss_declared().await?;
+        self.bind(&candidate, if has_events { Hold::Events } else { Hold::Nothing }).await
+    }
+
+    /// For `postrider move`: as [`switch_broker`](Self::switch_broker), for a broker that has all queues of the earlier one.
+    ///
+    /// # Errors
+    ///
+    /// As `switch_broker`.
+    #[doc(hidden)]
+    pub async fn follow_move(&self, tenant: &Tenant, transport: &Arc<dyn Transport>) -> Result<()> {
+        self.bind(&Candidate::new(self.store(), transport, tenant.clone(), false), Hold::Nothing)
+            .await
+    }
+
+    async fn bind(&self, candidate: &Candidate, hold: Hold) -> Result<()> {
+        let tenant = &candidate.tenant;
+        if !self.admitted().await?.contains(tenant) {
             let why = format!(
                 "the store does not list the tenant '{tenant}'; see `postrider tenants list`"
             );
             return Err(Error::new(ErrorKind::NotFound, "switch the broker", why));
         }
-        let candidate = Candidate::new(self.store(), transport, tenant.clone(), false);
-        let mut binding = candidate.new_binding().await.ok_or_else(|| {
+        let binding = candidate.new_binding().await.ok_or_else(|| {
             Error::new(ErrorKind::Unavailable, "switch the broker", "the broker does not answer")
         })?;
-        let restore = Restore::latest(&**self.store()).await?;
-        let is_lost = restore.is_some_and(|it| {
-            it.restored == Restored::Broker && it.holds_until() > self.store().timestamp()
-        });
-        binding.holds_events = is_lost && candidate.has_backlog().await?;
-        self.change(|roster| {
-            let mut binding = binding.clone();
-            binding.holds_events |= roster.binding(tenant).is_some_and(|it| it.holds_events);
-            roster.tenants.insert(tenant.clone(), Some(binding));
-        })
-        .await
+        let binding = binding.holding(hold);
+        self.change(|roster| _ = roster.tenants.insert(tenant.clone(), Some(binding.clone()))).await
     }
 
     /// For `postrider migrate`: records the broker of a listed tenant, so that no other broker can come first.
@@ -142,18 +151,26 @@ impl Tenants {
         }
     }
 
-    /// Lets the relays publish the events that have waited since the broker lost its queues.
-    pub(crate) async fn release_events(&self, tenant: &Tenant) -> Result<()> {
+    /// Lets the relays publish the messages that wait because the tenant's broker is new or was emptied. Start all subscribers first.
+    ///
+    /// Returns false if none were held. Not cancellation safe, but idempotent.
+    ///
+    /// # Errors
+    ///
+    /// The errors of the store.
+    pub async fn release_outbox(&self, tenant: &Tenant) -> Result<bool> {
         let roster = Roster::stored(&**self.store()).await?;
-        if !roster.is_some_and(|it| it.binding(tenant).is_some_and(|it| it.holds_events)) {
-            return Ok(());
+        let is_held =
+            roster.is_some_and(|it| it.binding(tenant).is_some_and(|it| it.hold != Hold::Nothing));
+        if is_held {
+            let release = |roster: &mut Roster| {
+                if let Some(Some(binding)) = roster.tenants.get_mut(tenant) {
+                    binding.hold = Hold::Nothing;
+                }
+            };
+            self.change(release).await?;
         }
-        self.change(|roster| {
-            if let Some(Some(binding)) = roster.tenants.get_mut(tenant) {
-                binding.holds_events = false;
-            }
-        })
-        .await
+        Ok(is_held)
     }
 
     /// Lists `to` in place of `from`. The first program of a new tenant enters its broker.

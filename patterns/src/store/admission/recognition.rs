@@ -4,6 +4,7 @@
 //! a stranger. Such a broker gets a new marker. If it was another one, the real broker still has the old marker, and takes its place back.
 
 use std::{
+    fs,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -15,10 +16,10 @@ use uuid::Uuid;
 
 use super::{
     RECHECK_INTERVAL, Roster, STORE_TIMEOUT,
-    binding::Binding,
+    binding::{Binding, Hold},
     marker::{Answer, Marker, address_of},
 };
-use crate::store::{OutboxQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants};
+use crate::store::{OutboxQuery, PRESENCE_INTERVAL, Restore, Restored, Store, Tenant, Tenants};
 
 /// Stands for the address of a broker in the database of the store, which moves with that.
 const OWN_DATABASE: &str = "the database of the store";
@@ -71,10 +72,7 @@ impl Candidate {
             Answer::Impossible => Some(old.clone()),
             Answer::Present if is_known => Some(self.located(old.clone())),
             Answer::Present if own.is_some() => Some(old.clone()),
-            Answer::Present => self.new_binding().await.map(|new| match new.id {
-                Some(_) => self.located(self.renew(old, &new)),
-                None => self.located(old.clone()),
-            }),
+            Answer::Present => self.at_new_address(old).await?,
             Answer::Missing if old.id.is_none() => self.without_recorded_marker(old, own).await?,
             Answer::Missing => self.without_marker(old, own).await?,
         };
@@ -145,6 +143,19 @@ impl Candidate {
         self.check_unchanged(new).await
     }
 
+    async fn at_new_address(&self, old: &Binding) -> Result<Option<Binding>> {
+        // A server may as well have moved, but a file that has moved is gone from its old place.
+        let file = |address: &str| fs::canonicalize(address.strip_prefix("sqlite:")?).ok();
+        let own = file(&self.address);
+        let is_copy = own.is_some()
+            && old.addresses.iter().filter_map(|it| file(it)).any(|it| Some(it) != own);
+        let hold = if is_copy && self.has_backlog().await? { Hold::All } else { Hold::Nothing };
+        Ok(self.new_binding().await.map(|new| match new.id {
+            Some(_) => self.located(self.renew(old, &new)).holding(hold),
+            None => self.located(old.clone()),
+        }))
+    }
+
     /// The programs so far could not declare a marker. One that can is a stranger at any other address.
     async fn without_recorded_marker(
         &self,
@@ -182,6 +193,11 @@ impl Candidate {
             return Ok(None);
         }
         if let Some(real) = real {
+            tracing::error!(
+                tenant = self.tenant.as_str(),
+                addresses = ?old.addresses,
+                "a program on another broker has used the store, and may have run its sagas; it is refused from now on"
+            );
             let is_contested = real.is_contested || real.addresses == old.addresses;
             let mut real = self.located(real.clone());
             real.is_contested = is_contested;
@@ -199,11 +215,22 @@ impl Candidate {
         if !has_seen_loss {
             self.check_emptied(old).await?;
         }
-        let has_backlog = self.has_backlog().await?;
-        let Some(new) = self.new_binding().await else { return Ok(None) };
-        let mut new = self.renew(old, &new);
-        new.holds_events |= has_seen_loss || has_backlog;
-        Ok(Some(new))
+        let hold = if has_seen_loss || self.is_loss_declared().await? {
+            Hold::Events
+        } else if self.has_backlog().await? {
+            Hold::All
+        } else {
+            // As on a new broker, each subscription begins with its first start.
+            Hold::Nothing
+        };
+        Ok(self.new_binding().await.map(|new| self.renew(old, &new).holding(hold)))
+    }
+
+    pub(super) async fn is_loss_declared(&self) -> Result<bool> {
+        let restore = Restore::latest(&*self.store).await?;
+        Ok(restore.is_some_and(|it| {
+            it.restored == Restored::Broker && it.holds_until() > self.store.timestamp()
+        }))
     }
 
     /// Fails unless the broker can be the known one, emptied while nothing ran. A running instance on it would record the loss itself.
