@@ -58,6 +58,8 @@ enum Command {
     Release {
         #[command(flatten)]
         tenant: TenantOption,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Delete messages
     Discard {
@@ -103,7 +105,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         }
         Command::List { after, max, json, .. } => return list(&store, after, max, json).await,
         Command::Show { id } => return show(&*store, id).await,
-        Command::Release { tenant } => return release(&store, &tenant).await,
+        Command::Release { tenant, consent } => return release(&store, &tenant, consent).await,
         Command::Publish(selection) => {
             let ids = selection.ids(&store).await?;
             (UnpublishedMessage::publish_all(&*store, &ids).await, "returned to the outbox")
@@ -119,13 +121,21 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
     Ok(format!("{} {done}\n", changed.map_err(|error| error.message().to_owned())?))
 }
 
-async fn release(store: &Arc<dyn Store>, tenant: &TenantOption) -> Result<String> {
+async fn release(
+    store: &Arc<dyn Store>,
+    tenant: &TenantOption,
+    consent: Consent,
+) -> Result<String> {
     let (tenants, mut was_held) = (Tenants::new(store), false);
     let selected = match tenant.for_change(store, Services::of_environment()).await? {
         Some(tenant) => vec![tenant],
         None => tenants.admitted().await?,
     };
-    for tenant in &selected {
+    let question = format!(
+        "release the outbox, which has {} messages. A subscription that has not started on this broker misses its events",
+        OutboxStatus::read(store).await?.waiting
+    );
+    for tenant in &consent.confirm(&question, Proposal::listing(["the outbox"]).of(selected))? {
         was_held |= tenants.release_outbox(tenant).await?;
     }
     Ok(if was_held { "the outbox is released\n" } else { "the outbox was not held\n" }.to_owned())

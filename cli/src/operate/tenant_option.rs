@@ -17,7 +17,10 @@ use crate::Result;
 pub(super) const NONE: &str = "(none)";
 
 /// A broker that is down must not hold up a look at the store. The prefix then decides alone.
-const BROKER_TIME: Duration = Duration::from_secs(3);
+const LOOK_TIME: Duration = Duration::from_secs(3);
+
+/// A change fails without the answer of the broker.
+const CHANGE_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
 pub(crate) struct TenantOption {
@@ -81,7 +84,8 @@ impl TenantOption {
             None => {}
         }
         let (prefix, has_broker) = (services.prefix.clone(), services.broker.is_set());
-        let scope = match ask_broker(store, services).await {
+        let time = if is_change { CHANGE_TIME } else { LOOK_TIME };
+        let scope = match ask_broker(store, services, time).await {
             Some(scope) => scope,
             None if has_broker && is_change => {
                 let why = "the broker does not answer, so it cannot tell whose work is meant; add --tenant. `postrider tenants list` has the names";
@@ -98,7 +102,7 @@ impl TenantOption {
 
 /// Before a change of what all tenants share: fails if the broker of the environment is that of none of them.
 pub(super) async fn check_broker(store: &Arc<dyn Store>) -> Result<()> {
-    ask_broker(store, Services::of_environment()).await.transpose()?;
+    ask_broker(store, Services::of_environment(), CHANGE_TIME).await.transpose()?;
     Ok(())
 }
 
@@ -123,13 +127,14 @@ pub(super) async fn identify(
 async fn ask_broker(
     store: &Arc<dyn Store>,
     services: Services,
+    time: Duration,
 ) -> Option<postrider::Result<TenantScope>> {
     if !services.broker.is_set() {
         return None;
     }
     let (tenants, prefix) = (Tenants::new(store), services.prefix.clone());
     let asking = services.with(async |broker, _| Ok(tenants.scope(&prefix, Some(broker)).await));
-    timeout(BROKER_TIME, asking).await.ok()?.ok()
+    timeout(time, asking).await.ok()?.ok()
 }
 
 pub(super) fn parse(name: &str) -> Tenant {

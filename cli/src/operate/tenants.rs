@@ -91,7 +91,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
                 );
                 let tenant = consent.confirm(&question, Proposal::listing([&name]).of(&tenant))?;
                 tenants.switch_broker(tenant, broker).await?;
-                Ok(format!("'{name}' now uses this broker\nIf the outbox has events, start the services, and run `postrider messages release`.\nIf tasks waited on the earlier one, run `postrider restore declare broker`, start the services, and run `postrider restore repair`.\n"))
+                Ok(format!("'{name}' now uses this broker\nStart all services, and then run `postrider messages release`. Until then, events wait in the outbox.\nIf tasks waited on the earlier one, run `postrider restore declare broker`, start the services, and run `postrider restore repair`.\n"))
             });
             switching.await
         }

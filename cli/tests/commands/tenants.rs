@@ -159,8 +159,9 @@ async fn releases_the_outbox_after_a_switch() {
         .unwrap();
     run(&["migrate", "--broker", &new]);
     run(&["tenants", "switch-broker", "--yes", "--store", &old, "--broker", &new]);
+    assert!(fail(1, &["messages", "release", "--store", &old]).contains("which has 1 messages"));
     for expected in ["the outbox is released\n", "the outbox was not held\n"] {
-        assert_eq!(run(&["messages", "release", "--store", &old]), expected);
+        assert_eq!(run(&["messages", "release", "--yes", "--store", &old]), expected);
     }
 }
 

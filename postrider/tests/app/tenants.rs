@@ -241,24 +241,19 @@ async fn an_emptied_broker_is_admitted() {
     site.save("main", "").await.unwrap();
     site.replace_markers(&[]).await;
     site.save("main", "").await.unwrap();
-    let post = site.client("main").await;
-    post.commit(Changes::new().publish("7", event())).await.unwrap();
-    let _relay = OutboxRelay::new(post.store().unwrap()).start(post.transport()).await.unwrap();
-    until(async || site.waiting().await == 0).await;
-
     Restore::declare(&*site.store().await, Restored::Broker).await.unwrap();
     refusal(site.save("other", "")).await;
 }
 
 #[tokio::test]
 async fn the_outbox_waits_after_a_broker_was_emptied_or_replaced() {
-    for case in ["running", "declared", "backlog", "switch", "copy"] {
+    for case in ["running", "declared", "stopped", "switch", "copy"] {
         let site = Site::new();
         let (post, store) = (site.client("main").await, site.store().await);
         let task = Envelope::new(Address::queue("jobs"), Message::new("8"));
         let messages = || Changes::new().publish("7", event()).publish("8", task.clone());
         save_later(&post).await.unwrap();
-        if !["running", "declared"].contains(&case) {
+        if case == "copy" {
             store.commit(messages()).await.unwrap();
         }
         let name = if ["switch", "copy"].contains(&case) { case } else { "main" };
@@ -283,11 +278,11 @@ async fn the_outbox_waits_after_a_broker_was_emptied_or_replaced() {
         let broker = site.broker(name, "").await;
         broker.declare(&Topology::new().queue(Queue::durable("jobs"))).await.unwrap();
         let relay = OutboxRelay::new(&store).start(&broker).await.unwrap();
-        if ["running", "declared"].contains(&case) {
+        if case != "copy" {
             store.commit(messages()).await.unwrap();
         }
         // The task waits too unless the broker is surely the right one.
-        let held = if ["backlog", "copy"].contains(&case) { 2 } else { 1 };
+        let held = if ["stopped", "copy"].contains(&case) { 2 } else { 1 };
         until(async || relay.stats().retried >= 4 && site.waiting().await <= held).await;
         assert_eq!(site.waiting().await, held, "{case}");
         if case == "declared" {

@@ -16,13 +16,14 @@ const READING: &str = "asyncapi, backlog, changes, completions, dead-letters gro
     tenants list, topology export, topology plan, unhandled count";
 
 /// They change something, and lose neither work nor data. The console asks in its pages.
-const KEEPING: &str = "call, console, keys new, keys rewrap, messages publish, messages release, migrate, new, pause, publish, \
+const KEEPING: &str = "call, console, keys new, keys rewrap, messages publish, migrate, new, pause, publish, \
     restore declare, restore dismiss, restore repair, resume, sagas dismiss, sagas pause, sagas rerun, sagas restart, \
     sagas resume, sagas retry, sagas signal, schedules pause, schedules resume, schedules run, submit, tasks reschedule, \
     tasks run-now, tenants add, topology migrate, unhandled requeue";
 
 /// They need a second broker or a service that has stopped, so their own tests check them.
-const CHECKED_ELSEWHERE: [&str; 3] = ["forget", "move", "tenants switch-broker"];
+const CHECKED_ELSEWHERE: [&str; 4] =
+    ["forget", "messages release", "move", "tenants switch-broker"];
 
 /// The others: each command with arguments for the [`World`], and a part of its question. `+` stands for the broker.
 const DESTRUCTIVE: &[(&str, &str, &str)] = &[

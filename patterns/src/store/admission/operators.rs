@@ -51,7 +51,7 @@ impl Tenants {
 
     /// Makes this broker that of a tenant. Programs on its earlier broker no longer start, and within 5 seconds no longer write.
     ///
-    /// If the outbox is not empty, or a loss of the broker is declared, events wait for [`release_outbox`](Self::release_outbox). Not
+    /// On a new broker, the events of the outbox then wait for [`release_outbox`](Self::release_outbox). Not
     /// cancellation safe, but it can be repeated.
     ///
     /// # Errors
@@ -65,8 +65,11 @@ impl Tenants {
         transport: &Arc<dyn Transport>,
     ) -> Result<()> {
         let candidate = Candidate::new(self.store(), transport, tenant.clone(), false);
-        let has_events = candidate.has_backlog().await? || candidate.is_loss_declared().await?;
-        self.bind(&candidate, if has_events { Hold::Events } else { Hold::Nothing }).await
+        let hold = match Roster::read(self.store()).await?.binding(tenant) {
+            Some(old) if candidate.has_queues_of(old).await => old.hold.min(Hold::Events),
+            _ => Hold::Events,
+        };
+        self.bind(&candidate, hold).await
     }
 
     /// For `postrider move`: as [`switch_broker`](Self::switch_broker), for a broker that has all queues of the earlier one.

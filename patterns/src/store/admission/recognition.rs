@@ -86,6 +86,14 @@ impl Candidate {
         Ok(new)
     }
 
+    /// Whether the broker is the recorded one or its copy, and so has the queues of the subscribers.
+    pub(super) async fn has_queues_of(&self, old: &Binding) -> bool {
+        match old.id {
+            Some(_) => self.find(old).await == Answer::Present,
+            None => self.is_at_known_address(old),
+        }
+    }
+
     /// Refuses a broker that is surely another one, and changes nothing. Returns false if it does not answer.
     pub(super) async fn may_read(&self, old: &Binding) -> Result<bool> {
         if self.is_at_known_address(old) || old.id.is_none() {
@@ -215,18 +223,13 @@ impl Candidate {
         if !has_seen_loss {
             self.check_emptied(old).await?;
         }
-        let hold = if has_seen_loss || self.is_loss_declared().await? {
-            Hold::Events
-        } else if self.has_backlog().await? {
-            Hold::All
-        } else {
-            // As on a new broker, each subscription begins with its first start.
-            Hold::Nothing
-        };
+        let is_surely_own =
+            has_seen_loss || self.is_own_database || self.is_loss_declared().await?;
+        let hold = if is_surely_own { Hold::Events } else { Hold::All };
         Ok(self.new_binding().await.map(|new| self.renew(old, &new).holding(hold)))
     }
 
-    pub(super) async fn is_loss_declared(&self) -> Result<bool> {
+    async fn is_loss_declared(&self) -> Result<bool> {
         let restore = Restore::latest(&*self.store).await?;
         Ok(restore.is_some_and(|it| {
             it.restored == Restored::Broker && it.holds_until() > self.store.timestamp()
@@ -262,7 +265,7 @@ impl Candidate {
         Ok((PRESENCE_INTERVAL + STORE_TIMEOUT).checked_sub(age).map(|left| (last_seen, left)))
     }
 
-    pub(super) async fn has_backlog(&self) -> Result<bool> {
+    async fn has_backlog(&self) -> Result<bool> {
         let first = OutboxQuery::new([self.tenant.clone(), Tenant::default()], 1);
         Ok(!self.store.outbox(&first).await?.is_empty())
     }
