@@ -90,7 +90,7 @@ async fn book(post: Postrider, key: StepKey, part: &'static str) -> Result<(), H
     if part == "trip/car" {
         return Err(HandlerError::rejected("NO_CAR", "no car is left"));
     }
-    Ok(post.commit_reply(effect(format!("{part}/{key}")), ()).await?)
+    post.commit_reply(effect(format!("{part}/{key}")), ()).await
 }
 
 async fn cancel(post: Postrider, key: StepKey, part: &'static str) -> Result<(), HandlerError> {
