@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider::{dead_letters::DeadReason, error::codes};
+use postrider::{StoredStatus, dead_letters::DeadReason, error::codes};
 use postrider_testkit::simulation::Fault;
 
 use super::{Case, keys};
@@ -50,7 +50,19 @@ pub(super) fn expiry(case: &Case<'_>) -> Result<(), String> {
         };
         let has_wrong_clock =
             item.lacks_store && case.has_fault(&[Fault::WrongClock], sent.began..run.start);
-        let is_in_time = run.start <= sent.began + item.delay + ttl + STARTING_TIME;
+        // The run also serves the duplicates that have joined the task, and lasts as long as any of them.
+        let mut joined = case.sent(Kind::Task).filter(|(other, its)| {
+            let is_duplicate =
+                case.record(other).is_some_and(|it| it.status == StoredStatus::Duplicate);
+            other.number != item.number
+                && [item, other].iter().all(|it| it.has(Feature::UntilStarted))
+                && other.customer == item.customer
+                && (sent.began..run.start).contains(&its.began)
+                && (is_duplicate || !its.is_accepted() || its.id() == sent.id())
+        });
+        let lasts = |ttl, item: &Item, began| run.start <= began + item.delay + ttl + STARTING_TIME;
+        let is_in_time = lasts(ttl, item, sent.began)
+            || joined.any(|(other, its)| other.ttl.is_none_or(|ttl| lasts(ttl, other, its.began)));
         case.require(is_in_time || has_wrong_clock, "a task has started too late", &[item])?;
     }
     Ok(())
