@@ -144,7 +144,8 @@ async fn handle_nestjs_events(protocol: Protocol, target: &str) {
         ready(Ok(()))
     };
     let subscription = subscription
-        .with(Deduplicate::by_message_id())
+        // Only one of the events has an ID.
+        .with(Deduplicate::by(|context| context.message_id().map(str::to_owned)))
         .on_pattern("order.*", handler.clone())
         .on_pattern(r#"{"cmd":"close","scope":"orders"}"#, handler);
     let running = bus.subscribe(subscription).await.unwrap();
