@@ -180,9 +180,9 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
             let free = sqlx::query_scalar("select free from flights where id = $1").bind(flight);
             let expected = if has_seat { (Some(9), 9) } else { (None, 10) };
             assert_eq!(
-                (seat.ok(), free.fetch_one(&pool).await.unwrap()),
+                (seat.as_ref().ok().copied(), free.fetch_one(&pool).await.unwrap()),
                 expected,
-                "flight {flight}"
+                "flight {flight}: {seat:?}"
             );
         };
         let service = start().await;
@@ -193,14 +193,15 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
         let late = (28..30).map(|flight| trip("hurry", flight, flight % 2 == 1));
         tokio::join!(futures_util::future::join_all(failing), futures_util::future::join_all(late));
 
-        let crash = async {
-            while !(30..32).all(|flight| HUNG.lock().unwrap().contains(&flight)) {
+        for flight in 30..32 {
+            post.start_saga("fly", &flight.to_string(), &flight).await.unwrap();
+            while !HUNG.lock().unwrap().contains(&flight) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            drop(service);
-            start().await
-        };
-        let (service, (), ()) = tokio::join!(crash, trip("fly", 30, true), trip("fly", 31, true));
+        }
+        drop(service);
+        let service = start().await;
+        tokio::join!(trip("fly", 30, true), trip("fly", 31, true));
         service.stop().await;
     })
     .await;
