@@ -91,7 +91,7 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
                 );
                 let tenant = consent.confirm(&question, Proposal::listing([&name]).of(&tenant))?;
                 tenants.switch_broker(tenant, broker).await?;
-                Ok(format!("'{name}' now uses this broker\nStart all services, and then run `postrider messages release`. Until then, events wait in the outbox.\nIf tasks waited on the earlier one, run `postrider restore declare broker`, start the services, and run `postrider restore repair`.\n"))
+                Ok(format!("'{name}' now uses this broker\nOn a new broker, events wait until you have started all services and run `postrider messages release`.\nIf tasks waited on the earlier one, run `postrider restore declare broker`, start the services, and run `postrider restore repair`.\n"))
             });
             switching.await
         }
@@ -101,7 +101,8 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
             let (sagas, messages) = find(&old).map_or((0, 0), |it| (it.sagas, it.messages));
             let question = format!(
                 "replace the tenant '{from}' by '{to}', which gets all its work, now with {sagas} sagas and {messages} messages. Programs of \
-                 '{from}' no longer start, and its schedules are deleted if '{to}' has their names"
+                 '{from}' no longer start, and its schedules are deleted if '{to}' has their names. The events of a new tenant wait for \
+                 `postrider messages release`"
             );
             consent.confirm(&question, Proposal::listing([&from]).of(()))?;
             let moved = tenants.reassign(&old, &new).await?;

@@ -165,6 +165,8 @@ impl Tenants {
     ///
     /// Schedules move too, and are not counted. If `to` has a schedule with the same name, that one stays, and the other is deleted.
     ///
+    /// If `to` is new, its events wait for [`release_outbox`](Self::release_outbox).
+    ///
     /// Stop the programs of `from` first. Messages keep their addresses, including a prefix. Not cancellation safe, but
     /// idempotent.
     ///

@@ -155,6 +155,9 @@ async fn a_reassignment_admits_the_new_tenant_in_place_of_the_old_one() {
     site.tenants().await.reassign(&Tenant::named("/"), &Tenant::named("/:new.")).await.unwrap();
     site.save("other", "new.").await.unwrap();
     refusal(site.save("main", "")).await;
+    refusal(site.save("main", "new.")).await;
+    let was_held = site.tenants().await.release_outbox(&Tenant::named("/:new.")).await.unwrap();
+    assert!(was_held, "the new tenant has no subscriptions yet");
 }
 
 #[tokio::test]

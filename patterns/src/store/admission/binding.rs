@@ -27,7 +27,7 @@ pub(super) enum Hold {
 pub(in crate::store) struct Binding {
     /// It names the [marker](super::marker). `None` if the programs may not declare one.
     pub(super) id: Option<Uuid>,
-    /// Where programs have reached the broker.
+    /// Where programs have reached the broker. It is empty until the first one has.
     pub(super) addresses: BTreeSet<String>,
     pub(super) hold: Hold,
     /// Whether two brokers had one address, which therefore proves nothing.

@@ -176,14 +176,15 @@ impl Tenants {
         Ok(is_held)
     }
 
-    /// Lists `to` in place of `from`. The first program of a new tenant enters its broker.
+    /// Lists `to` in place of `from`. The first program of a new tenant enters its broker, which has no subscriptions yet.
     pub(in crate::store) async fn replace(&self, from: &Tenant, to: &Tenant) -> Result<()> {
         if !self.admitted().await?.contains(from) {
             return Ok(());
         }
         self.change(|roster| {
             roster.tenants.remove(from);
-            roster.tenants.entry(to.clone()).or_default();
+            let unreached = || Some(Binding::default().holding(Hold::Events));
+            roster.tenants.entry(to.clone()).or_insert_with(unreached);
         })
         .await
     }

@@ -76,7 +76,7 @@ impl Candidate {
             Answer::Missing if old.id.is_none() => self.without_recorded_marker(old, own).await?,
             Answer::Missing => self.without_marker(old, own).await?,
         };
-        if new.is_none() && !is_known {
+        if new.is_none() && !is_known && !old.addresses.is_empty() {
             let why = format!(
                 "the broker at {} is new to the store, and must answer once to show that it is the known one",
                 self.address
@@ -174,7 +174,7 @@ impl Candidate {
             return Ok(Some(old.clone()));
         }
         let Some(new) = self.new_binding().await else { return Ok(None) };
-        if new.id.is_some() && !self.is_at_known_address(old) {
+        if new.id.is_some() && !old.addresses.is_empty() && !self.is_at_known_address(old) {
             self.settle_pending_marker(None).await;
             return Err(self.refusal(old));
         }
