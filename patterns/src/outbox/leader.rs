@@ -24,7 +24,7 @@ use crate::store::{
     needs_polling,
 };
 
-/// How often a relay looks at its connection.
+/// How often a relay checks its connection within the time of a lease.
 const LOOKS_PER_LEASE: u32 = 4;
 
 /// How long a relay without a connection leaves its leases to the others.

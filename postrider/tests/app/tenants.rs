@@ -303,10 +303,17 @@ async fn the_relay_of_a_copy_publishes_nothing_once_the_real_broker_is_back() {
     site.save("main", "").await.unwrap();
     site.copy_broker();
     let (copy, store) = (site.broker("copy", "").await, site.store().await);
-    let relay = OutboxRelay::new(&store).start(&copy).await.unwrap();
-    site.client("main").await.commit(Changes::new().publish("7", event())).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!((relay.stats().acked, site.waiting().await), (0, 1));
+    let relay = || OutboxRelay::new(&store).lease(Duration::from_secs(1));
+    let on_copy = relay().start(&copy).await.unwrap();
+    // This shows that it has the lease.
+    store.commit(Changes::new().publish("6", event())).await.unwrap();
+    until(async || on_copy.stats().acked == 1 && site.waiting().await == 0).await;
+
+    let post = site.client("main").await;
+    post.commit(Changes::new().publish("7", event())).await.unwrap();
+    let on_real = relay().start(post.transport()).await.unwrap();
+    until(async || on_copy.stats().acked + on_real.stats().acked >= 2).await;
+    assert_eq!((on_copy.stats().acked, on_real.stats().acked), (1, 1));
 }
 
 #[tokio::test]

@@ -120,7 +120,7 @@ impl Applicant {
         )))
     }
 
-    /// Call it after reading the outbox. While the real broker can take its place back, the messages may be those of its programs.
+    /// Call it after reading the outbox. A program on the replaced broker may have restored that, and then committed these messages.
     pub(super) async fn check_in_place(&self) -> Result<()> {
         let (now, own) = (self.candidate.store.timestamp(), lock(&self.state).binding.clone());
         if own.is_none_or(|it| it.predecessors(now).next().is_none()) || self.is_recorded().await? {

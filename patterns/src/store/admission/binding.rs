@@ -19,7 +19,7 @@ pub(super) enum Hold {
     Nothing,
     /// The broker lacks the queues of subscribers that have not started on it.
     Events,
-    /// The broker may be another one than that for which they were stored.
+    /// The messages may have been stored for another broker.
     All,
 }
 
