@@ -8,9 +8,9 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-FILE = "dev/compat/breaks.txt"
+FILE = "dev/releases/breaks.txt"
 
-# names.py checks the first two, blocks.py the third, and dev/compat/interfaces/lists.rs the others.
+# names.py checks the first two, blocks.py the third, and dev/releases/interfaces/lists.rs the others.
 KINDS = ["name", "feature", "code", "command", "json_key", "admin_route", "backlog_route", "console_route"]
 
 

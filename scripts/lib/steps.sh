@@ -120,12 +120,12 @@ step_valkey() {
 }
 
 step_recipes() {
-    local output=(--target-dir "${CARGO_TARGET_DIR:-target}") recipes=(--quiet --manifest-path dev/compat/recipes/Cargo.toml)
+    local output=(--target-dir "${CARGO_TARGET_DIR:-target}") recipes=(--quiet --manifest-path dev/recipes/Cargo.toml)
     install_package pg_config libpq-dev
-    cp Cargo.lock dev/compat/sea-orm/
+    cp Cargo.lock dev/recipes/sea-orm/
     (use_folder_of_checks && cargo clippy "${recipes[@]}" --all-targets --no-deps -- -D warnings)
     start postgres
-    cargo test --quiet --manifest-path dev/compat/sea-orm/Cargo.toml "${output[@]}"
+    cargo test --quiet --manifest-path dev/recipes/sea-orm/Cargo.toml "${output[@]}"
     cargo test "${recipes[@]}" "${output[@]}" --no-fail-fast
 }
 

@@ -50,7 +50,7 @@ impl Source {
             Self::Git(url) => format!("git = \"{url}\""),
             Self::Release => format!("version = \"{}\"", env!("CARGO_PKG_VERSION")),
         };
-        template.replace("path = \"../postrider\"", &source)
+        template.replace("path = \"../../postrider\"", &source)
     }
 
     /// Only a clone has to be copied into the image.

@@ -80,7 +80,8 @@ fn the_template_is_the_quickstart() {
     let files =
         [("Cargo.toml", "manifest.toml"), ("Dockerfile", "Dockerfile"), ("src/main.rs", "main.rs")];
     for (original, copy) in files {
-        let [original, copy] = [format!("quickstart/{original}"), format!("cli/template/{copy}")];
+        let [original, copy] =
+            [format!("examples/quickstart/{original}"), format!("cli/template/{copy}")];
         let read = |file: &str| fs::read_to_string(Path::new(CLONE).join(file)).unwrap();
         assert!(read(&original) == read(&copy), "copy {original} to {copy}");
     }

@@ -1,6 +1,6 @@
-//! The routes in `dev/compat/interfaces` still exist, except the intended breaks.
+//! The routes in `dev/releases/interfaces` still exist, except the intended breaks.
 
-#[path = "../../../dev/compat/interfaces/lists.rs"]
+#[path = "../../../dev/releases/interfaces/lists.rs"]
 mod lists;
 
 use postrider_console::Console;

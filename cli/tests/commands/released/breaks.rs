@@ -1,4 +1,4 @@
-//! The rules for the entries of `dev/compat/breaks.txt`.
+//! The rules for the entries of `dev/releases/breaks.txt`.
 
 use super::lists::problems;
 

@@ -35,7 +35,7 @@ impl Keys {
         }
     }
 
-    /// Saves the keys instead if `dev/compat/interfaces/write` runs the test.
+    /// Saves the keys instead if `dev/releases/interfaces/write` runs the test.
     pub(super) fn assert_include(self, list: &str) {
         if let Some(folder) = env::var_os("POSTRIDER_RECORD_KEYS") {
             let lines: String = self.0.into_iter().map(|line| line + "\n").collect();
