@@ -1,8 +1,12 @@
 //! Counts the failed attempts of a saga, and decides whether it is marked as failing.
 
-use std::{collections::BTreeMap, mem};
+use std::{
+    collections::{BTreeMap, HashSet},
+    mem,
+};
 
 use chrono::{DateTime, Utc};
+use uuid::Uuid;
 
 use super::pending::Terms;
 use crate::{
@@ -23,10 +27,25 @@ pub(crate) struct Failures {
     mark: Option<FailedAttempts>,
     /// A wait that may not end without help.
     stalled_wait: Option<FailedAttempts>,
+    /// The receipts of the undecodable signals that are answered already.
+    reported_signals: HashSet<Uuid>,
     has_news: bool,
+    /// Whether the store may have attempts or a mark that this copy has not read.
+    is_incomplete: bool,
 }
 
 impl Failures {
+    /// Returns those of a loaded saga. The store has failed attempts only for a hold, or an effect that must succeed.
+    pub(super) fn unread(info: &SagaInfo, progress: &Progress) -> Self {
+        let is_incomplete = info.holds.is_holding()
+            || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        Self { is_incomplete, ..Self::default() }
+    }
+
+    pub(super) const fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
     /// Continues the stored attempts of a saga, and its mark as failing.
     pub(crate) fn stored(attempts: Vec<FailedAttempts>, mark: Option<FailedAttempts>) -> Self {
         Self {
@@ -43,6 +62,11 @@ impl Failures {
             self.stalled_wait = wait;
             self.has_news = true;
         }
+    }
+
+    /// Notes an undecodable signal. Returns false if its sender has an answer already.
+    pub(super) fn report_signal(&mut self, receipt: Uuid) -> bool {
+        self.reported_signals.insert(receipt)
     }
 
     /// Returns whether an attempt has failed or the stalled wait has changed since the last call.

@@ -3,15 +3,15 @@
 //! A held step stays running, so sleeps, signals and other steps go on. A panic or an undecodable result shows only in a
 //! turn. That turn is dropped, the results are kept in the state, and the saga is loaded again.
 
-use std::{collections::BTreeSet, mem, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
 
 use chrono::{DateTime, Utc};
 
-use super::{
-    Engine,
-    custody::Custody,
-    step_records::{Sending, StepRecords},
-};
+use super::{Engine, custody::Custody, step_records::Sending};
 use crate::{
     error::{ErrorClass, HandlerError, codes},
     saga::{
@@ -23,48 +23,79 @@ use crate::{
     },
 };
 
-/// Refuses a new entry in which the function has panicked, or could not decode a result. `usual` is the option of the instance.
-pub(super) fn check_holds(
-    entry: &JournalEntry,
-    progress: &Progress,
-    state: &State,
-    info: &SagaInfo,
-    steps: &StepRecords,
-    usual: Duration,
-) -> Result<(), StuckReason> {
-    let held = |step, earlier, time, error: &HandlerError| {
-        let until = Hold::end(earlier, time, entry.at);
-        until.map_or(Ok(()), |until| Err(StuckReason::Held { step, until, error: error.clone() }))
-    };
-    let has_succeeded = |step| match info.result_of(step) {
-        Some(Input::Ended(_, end)) => end.outcome.is_ok(),
-        answer => answer.is_some() || steps.get(step).result.iter().any(|end| end.outcome.is_ok()),
-    };
-    if let Cause::Replied(step, Err(error)) = &entry.cause
-        && error.code() == codes::UNDECODABLE
-        && !progress.is_after_pivot(*step)
-        && has_succeeded(*step)
-    {
-        // An event is decoded before it is kept, so only a change of its type makes it undecodable.
-        let fails_by_event = matches!(&entry.end, Some(Err(end)) if end.code() == codes::UNDECODABLE)
-            && progress
-                .awaited()
-                .any(|(id, action)| id == *step && matches!(action, Action::Event { .. }));
-        let time =
-            state.hold_time_of_cause.unwrap_or(if fails_by_event { MAX_HOLD_TIME } else { usual });
-        held(Some(*step), info.holds.steps.get(step), time, error)?;
+/// What an instance needs to hold the failures of a saga. The [holds](Hold) themselves are in its state.
+#[derive(Debug)]
+pub(super) struct Holding {
+    /// How long a failure waits for its repair, unless its step sets another time.
+    usual_time: Duration,
+    /// Those of calls and local steps, until the function receives them. Only a saga that can be held or is paused keeps them.
+    results: BTreeMap<StepId, End>,
+}
+
+impl Holding {
+    pub(super) const fn new(usual_time: Duration) -> Self {
+        Self { usual_time, results: BTreeMap::new() }
     }
-    match &entry.end {
-        Some(Err(error)) if !state.has_returned_error && !state.has_invalid_input => {
-            held(None, info.holds.function.as_deref(), usual, error)
+
+    /// Drops the results of the steps that have ended.
+    pub(super) fn retain_running(&mut self, progress: &Progress) {
+        self.results.retain(|step, _| progress.is_running(*step));
+    }
+
+    fn take_results(&mut self, progress: &Progress) -> BTreeMap<StepId, End> {
+        self.retain_running(progress);
+        mem::take(&mut self.results)
+    }
+
+    /// Refuses a new entry in which the function has panicked, or could not decode a result.
+    pub(super) fn check(
+        &self,
+        entry: &JournalEntry,
+        progress: &Progress,
+        state: &State,
+        info: &SagaInfo,
+    ) -> Result<(), StuckReason> {
+        let held = |step, earlier, time, error: &HandlerError| {
+            let until = Hold::end(earlier, time, entry.at);
+            until.map_or(Ok(()), |until| {
+                Err(StuckReason::Held { step, until, error: error.clone() })
+            })
+        };
+        let has_succeeded = |step| match info.result_of(step) {
+            Some(Input::Ended(_, end)) => end.outcome.is_ok(),
+            answer => {
+                answer.is_some() || self.results.get(&step).is_some_and(|end| end.outcome.is_ok())
+            }
+        };
+        if let Cause::Replied(step, Err(error)) = &entry.cause
+            && error.code() == codes::UNDECODABLE
+            && !progress.is_after_pivot(*step)
+            && has_succeeded(*step)
+        {
+            // An event is decoded before it is kept, so only a change of its type makes it undecodable.
+            let fails_by_event = matches!(&entry.end, Some(Err(end)) if end.code() == codes::UNDECODABLE)
+                && progress
+                    .awaited()
+                    .any(|(id, action)| id == *step && matches!(action, Action::Event { .. }));
+            let time = state.hold_time_of_cause.unwrap_or(if fails_by_event {
+                MAX_HOLD_TIME
+            } else {
+                self.usual_time
+            });
+            held(Some(*step), info.holds.steps.get(step), time, error)?;
         }
-        _ => Ok(()),
+        match &entry.end {
+            Some(Err(error)) if !state.has_returned_error && !state.has_invalid_input => {
+                held(None, info.holds.function.as_deref(), self.usual_time, error)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
 impl Engine {
     fn hold_time(&self, step: StepId) -> Duration {
-        self.execution.state().hold_time(step).unwrap_or(self.hold_time)
+        self.execution.state().hold_time(step).unwrap_or(self.holding.usual_time)
     }
 
     pub(crate) fn is_held(&self, step: StepId) -> bool {
@@ -159,6 +190,11 @@ impl Engine {
         self.execution.reply_at(step, outcome, at);
     }
 
+    /// Returns when the first attempt of a held step is due.
+    pub(super) fn next_held_attempt(&self) -> Option<DateTime<Utc>> {
+        self.info.holds.steps.values().filter_map(|hold| hold.next).min()
+    }
+
     /// Begins the attempts that are due.
     pub(super) fn attempt_held_steps(&mut self, now: DateTime<Utc>) {
         let is_due = |(_, hold): &(_, &mut Hold)| hold.next.is_some_and(|it| it <= now);
@@ -183,13 +219,14 @@ impl Engine {
 
     /// Keeps the result of a call or a local step, if the saga may be loaded again before the function has received it.
     pub(super) fn remember(&mut self, step: StepId, outcome: &Outcome, now: DateTime<Utc>) {
-        let is_wanted = self.info.is_paused() || !self.hold_time.is_zero() || self.may_hold(step);
+        let is_wanted =
+            self.info.is_paused() || !self.holding.usual_time.is_zero() || self.may_hold(step);
         if is_wanted
             && self.progress().is_running(step)
             && matches!(self.step(step).request.action, Action::Call(_) | Action::Run(_))
         {
             let outcome = outcome.clone().map_err(HandlerError::within_limit);
-            self.steps.get_mut(step).result = Some(End::settled(outcome, now));
+            self.holding.results.insert(step, End::settled(outcome, now));
         }
         if self.info.is_paused() {
             self.keep_results();
@@ -198,7 +235,7 @@ impl Engine {
 
     /// Moves the remembered results into the state, so that their steps are not repeated.
     fn keep_results(&mut self) {
-        for (step, end) in self.steps.take_results(self.execution.progress()) {
+        for (step, end) in self.holding.take_results(self.execution.progress()) {
             self.keep_result(step, end);
         }
     }
@@ -236,7 +273,7 @@ impl Engine {
         self.info.remove_results(|of| failed.contains(&of));
     }
 
-    /// Stops the saga after a turn that [`check_holds`] has refused.
+    /// Stops the saga after a turn that [`Holding::check`] has refused.
     pub(super) fn hold_turn(
         &mut self,
         step: Option<StepId>,

@@ -33,16 +33,14 @@ mod tests;
 mod turns;
 mod work;
 
-use std::{collections::HashSet, time::Duration};
-
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::Error;
 use serde_json::Value;
-use uuid::Uuid;
 
 pub use self::execution::Execution;
 use self::{
-    custody::Custody, effects::Effects, next::Phase, pending::Pending, step_records::StepRecords,
+    custody::Custody, effects::Effects, holding::Holding, next::Phase, pending::Pending,
+    races::Races, step_records::StepRecords,
 };
 pub(crate) use self::{
     custody::Room,
@@ -77,21 +75,12 @@ pub(crate) struct Engine {
     steps: StepRecords,
     effects: Effects,
     failures: Failures,
-    may_have_failures: bool,
+    races: Races,
+    holding: Holding,
     /// The delays between the attempts of the current commit.
     commit_delays: Backoff,
-    /// What this instance has taken in of the inputs that were on their way.
-    caught_up: Option<CaughtUp>,
-    /// The earliest time for the next attempt to catch up.
-    next_catch_up: DateTime<Utc>,
-    /// The receipts of the undecodable signals that are answered already.
-    reported_signals: HashSet<Uuid>,
-    /// The time of the last entry when the saga was loaded.
-    resumed_after: Option<DateTime<Utc>>,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
-    /// How long a failure waits for its repair, unless its step sets another time.
-    hold_time: Duration,
 }
 
 /// Something that has happened to a saga.
@@ -132,12 +121,9 @@ impl Engine {
             Trigger::Reloaded(results) => self.recover(results, now),
             Trigger::Stored => self.end_commit(),
             Trigger::NotStored(error) => self.fail_commit(error, now),
-            Trigger::CaughtUp(caught_up) => {
-                self.caught_up = Some(caught_up);
-                self.next_catch_up = now;
-            }
+            Trigger::CaughtUp(caught_up) => self.races.set_caught_up(caught_up, now),
             Trigger::EventMissed(step, problem) => self.miss_event(step, &problem, now),
-            Trigger::NotCaughtUp(pause) => self.next_catch_up = now + pause,
+            Trigger::NotCaughtUp(pause) => self.races.postpone(now + pause),
             Trigger::OtherWaitSearched(is_found) => self.end_search(is_found),
             Trigger::Idle(until) => self.phase = self.try_release(until, now, None),
             Trigger::Outdated => self.phase = Phase::Outdated,

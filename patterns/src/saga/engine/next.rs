@@ -164,12 +164,12 @@ impl Engine {
         let effects = self.needed_effects();
         let undecided = self.undecided(now);
         let reports = self.plan_reports(now);
-        let next_look = undecided.map(|_| self.next_catch_up.max(now));
-        let next_attempt = self.info.holds.steps.values().filter_map(|hold| hold.next).min();
-        let alarm = [next_look, reports.alarm, next_attempt].into_iter().flatten().min();
+        let next_look = undecided.map(|_| self.races.next_attempt(now));
+        let alarm =
+            [next_look, reports.alarm, self.next_held_attempt()].into_iter().flatten().min();
         let continues_at = self.idle_until(&effects, around.waits).filter(|_| is_waiting);
         let continues_at = continues_at.map(|time| alarm.map_or(time, |alarm| alarm.min(time)));
-        let catch_up = undecided.filter(|_| self.next_catch_up <= now);
+        let catch_up = undecided.filter(|_| next_look == Some(now));
         let plan = Plan { effects, continues_at, alarm, catch_up, ..reports };
         match continues_at {
             Some(until) if !self.is_at_rest() && !self.stays_in_memory(until, around.room, now) => {
@@ -272,7 +272,7 @@ impl Engine {
             self.phase = Phase::AtRest;
             // The worker drops them. The end of a child can still continue this copy.
             self.effects = Effects::default();
-            self.next_catch_up = DateTime::UNIX_EPOCH;
+            self.races.end_postponement();
         } else if !matches!(self.phase, Phase::Planned(_)) {
             self.phase = Phase::Ready;
         }

@@ -202,6 +202,7 @@ impl Engine {
     fn clear_pending(&mut self) {
         self.pending = Pending::default();
         let progress = self.execution.progress();
-        self.steps.set_stored(progress, progress.recalls());
+        self.steps.set_stored(progress.recalls());
+        self.holding.retain_running(progress);
     }
 }

@@ -9,7 +9,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
 use super::Engine;
-use crate::saga::format::{Action, Cause, Input, JournalEntry, StepId, inbox};
+use crate::saga::format::{Action, Cause, Input, JournalEntry, Progress, StepId, inbox};
 
 /// A younger result has not waited for an instance, so an input that is still on its way came at about the same time.
 const LATE: TimeDelta = TimeDelta::seconds(2);
@@ -28,6 +28,52 @@ pub(crate) struct Awaited {
     pub(crate) children: bool,
     pub(crate) tasks: bool,
     pub(crate) topics: BTreeSet<Uuid>,
+}
+
+/// How far a saga has caught up with the inputs that were on their way.
+#[derive(Debug, Default)]
+pub(super) struct Races {
+    caught_up: Option<CaughtUp>,
+    /// The earliest time for the next attempt to catch up.
+    not_before: DateTime<Utc>,
+}
+
+impl Races {
+    pub(super) const fn set_caught_up(&mut self, caught_up: CaughtUp, now: DateTime<Utc>) {
+        self.caught_up = Some(caught_up);
+        self.not_before = now;
+    }
+
+    pub(super) const fn postpone(&mut self, until: DateTime<Utc>) {
+        self.not_before = until;
+    }
+
+    pub(super) const fn end_postponement(&mut self) {
+        self.not_before = DateTime::UNIX_EPOCH;
+    }
+
+    /// Returns when the saga can try to catch up, which is `now` unless that is postponed.
+    pub(super) fn next_attempt(&self, now: DateTime<Utc>) -> DateTime<Utc> {
+        self.not_before.max(now)
+    }
+
+    /// Whether an input from before this time may still be on its way.
+    fn is_open(&self, time: DateTime<Utc>) -> bool {
+        self.caught_up.is_none_or(|known| known.until < time)
+    }
+
+    /// After some turns, the store can have earlier inputs that the last look has not taken in.
+    pub(super) fn note_entry(&mut self, entry: &JournalEntry, progress: &Progress) {
+        let Some(known) = self.caught_up else { return };
+        let is_signal =
+            |step: StepId| matches!(progress.steps[step].request.action, Action::Signal(_));
+        let has_made_room = matches!(entry.cause, Cause::Replied(step, _) if is_signal(step));
+        let waits_for_event =
+            entry.steps.iter().any(|step| matches!(step.action, Action::Event { .. }));
+        if waits_for_event || (known.has_more_signals && has_made_room) {
+            self.caught_up = None;
+        }
+    }
 }
 
 impl Engine {
@@ -55,7 +101,7 @@ impl Engine {
             self.progress().has_awaited_steps().then(|| self.execution.state().first_result_at());
         let times =
             deadlines.filter(|it| *it <= now).chain(first.flatten().filter(|it| *it < now - LATE));
-        times.filter(|it| self.caught_up.is_none_or(|known| known.until < *it)).min()
+        times.filter(|time| self.races.is_open(*time)).min()
     }
 
     pub(crate) fn awaited(&self) -> Awaited {
@@ -74,18 +120,6 @@ impl Engine {
     pub(super) fn miss_event(&mut self, step: StepId, problem: &str, now: DateTime<Utc>) {
         if self.progress().is_running(step) && self.info.result_of(step).is_none() {
             self.set_broken(format!("{} waits: {problem}", self.progress().describe(step)), now);
-        }
-    }
-
-    /// After some turns, the store can have earlier inputs that the last look has not taken in.
-    pub(super) fn outdate_catching_up(&mut self, entry: &JournalEntry) {
-        let Some(known) = self.caught_up else { return };
-        let is_signal = |action: &Action| matches!(action, Action::Signal(_));
-        let has_made_room = matches!(entry.cause, Cause::Replied(step, _) if is_signal(&self.step(step).request.action));
-        let waits_for_event =
-            entry.steps.iter().any(|it| matches!(it.action, Action::Event { .. }));
-        if waits_for_event || (known.has_more_signals && has_made_room) {
-            self.caught_up = None;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Creates the engine of a new saga, or restores that of a stored one.
 
-use std::{collections::HashSet, time::Duration};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
@@ -11,12 +11,14 @@ use super::{
     effects::Effects,
     execution::Execution,
     failures::Failures,
+    holding::Holding,
     next::{Phase, STORE_RETRIES},
     pending::Pending,
+    races::Races,
     step_records::{Sending, StepRecords},
 };
 use crate::saga::{
-    format::{JournalEntry, SagaInfo, is_indispensable},
+    format::{JournalEntry, SagaInfo},
     function::{SagaFunction, StuckReason},
 };
 
@@ -74,14 +76,12 @@ impl Engine {
         let mut saga =
             Self::new(stored.clone(), Some((stored.clone(), version)), execution, hold_time);
         saga.stored_entries = journal.len() as u64;
-        saga.steps.set_loaded(saga.execution.progress());
-        saga.resumed_after = journal.last().map(|entry| entry.at);
         let progress = saga.execution.progress();
-        saga.may_have_failures = stored.holds.is_holding()
-            || progress.effects().into_iter().any(|effect| is_indispensable(progress, effect));
+        saga.steps.set_loaded(progress, journal.last().map(|entry| entry.at));
+        saga.failures = Failures::unread(stored, progress);
         // The cancellation of an unsettled step may have had no effect on a stored saga, so it is sent again.
         let cancelled = progress.recalls().into_iter().filter(|step| !progress.is_unsettled(*step));
-        saga.steps.set_stored(progress, cancelled.collect());
+        saga.steps.set_stored(cancelled.collect());
         let unsent = stored.holds.steps.iter().filter(|(_, hold)| hold.is_unsent);
         unsent.for_each(|(step, _)| saga.steps.get_mut(*step).sending = Sending::Never);
 
@@ -115,23 +115,19 @@ impl Engine {
             pending: Pending::default(),
             custody: Custody::Owned,
             steps: StepRecords::default(),
-            caught_up: None,
-            reported_signals: HashSet::new(),
-            resumed_after: None,
             failures: Failures::default(),
-            may_have_failures: false,
+            races: Races::default(),
             watched_at: None,
-            hold_time,
+            holding: Holding::new(hold_time),
             phase: Phase::Ready,
             effects: Effects::default(),
             commit_delays: STORE_RETRIES,
-            next_catch_up: DateTime::UNIX_EPOCH,
         }
     }
 
     /// Whether the saga was loaded during a step with failed attempts that must be continued or cleared.
     pub(crate) const fn may_have_failures(&self) -> bool {
-        self.may_have_failures
+        self.failures.is_incomplete()
     }
 
     pub(crate) fn restore_failures(&mut self, failures: Failures) {

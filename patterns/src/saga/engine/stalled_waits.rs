@@ -46,7 +46,7 @@ impl Engine {
             self.info.inputs().iter().filter(|it| it.as_signal().is_some()).collect();
         for signal in &undecodable {
             if let Some(Input::Request { receipt, .. }) = signals.get(signal.position)
-                && self.reported_signals.insert(*receipt)
+                && self.failures.report_signal(*receipt)
             {
                 self.pending
                     .receipts

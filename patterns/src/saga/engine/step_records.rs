@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::saga::format::{End, Progress, StepId};
+use chrono::{DateTime, Utc};
+
+use crate::saga::format::{Progress, StepId};
 
 /// Whether a service may have received a step. If none has, nothing has to be undone.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -20,8 +22,6 @@ pub(super) enum Sending {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct StepRecord {
     pub(crate) sending: Sending,
-    /// That of a call or a local step, until the function receives it. Only a saga that can be held or is paused keeps it.
-    pub(crate) result: Option<End>,
     pub(super) is_cancellation_stored: bool,
 }
 
@@ -33,10 +33,13 @@ pub(super) struct StepRecords {
     first_own: StepId,
     /// The steps before this one were in the journal when the saga was loaded.
     first_new: StepId,
+    /// The time of the last entry when the saga was loaded.
+    loaded_after: Option<DateTime<Utc>>,
 }
 
 impl StepRecords {
-    pub(super) fn set_loaded(&mut self, progress: &Progress) {
+    pub(super) fn set_loaded(&mut self, progress: &Progress, last_entry_at: Option<DateTime<Utc>>) {
+        self.loaded_after = last_entry_at;
         self.first_new = progress.steps.len();
         self.share_steps(progress);
     }
@@ -47,13 +50,18 @@ impl StepRecords {
         self.records.values_mut().for_each(|record| record.sending = Sending::Unknown);
     }
 
-    pub(crate) const fn is_own(&self, step: StepId) -> bool {
+    const fn is_own(&self, step: StepId) -> bool {
         step >= self.first_own
+    }
+
+    /// Returns a time since which a step has been running, if an earlier owner may have sent it.
+    pub(super) fn inherited_since(&self, step: StepId) -> Option<DateTime<Utc>> {
+        self.loaded_after.filter(|_| !self.is_own(step))
     }
 
     pub(crate) fn get(&self, step: StepId) -> &StepRecord {
         const DEFAULT: &StepRecord =
-            &StepRecord { sending: Sending::Unknown, result: None, is_cancellation_stored: false };
+            &StepRecord { sending: Sending::Unknown, is_cancellation_stored: false };
         self.records.get(&step).unwrap_or(DEFAULT)
     }
 
@@ -87,18 +95,10 @@ impl StepRecords {
         self.get_mut(step).sending = sending;
     }
 
-    /// Returns the kept results of the steps that are still running, and drops the others.
-    pub(super) fn take_results(&mut self, progress: &Progress) -> Vec<(StepId, End)> {
-        let results =
-            self.records.iter_mut().filter_map(|(step, it)| Some((*step, it.result.take()?)));
-        results.filter(|(step, _)| progress.is_running(*step)).collect()
-    }
-
     /// Notes that the cancellations of exactly these steps are stored, and drops the records that are no longer needed.
-    pub(super) fn set_stored(&mut self, progress: &Progress, cancelled: Vec<StepId>) {
-        self.records.retain(|step, record| {
+    pub(super) fn set_stored(&mut self, cancelled: Vec<StepId>) {
+        self.records.retain(|_, record| {
             record.is_cancellation_stored = false;
-            record.result.take_if(|_| !progress.is_running(*step));
             *record != StepRecord::default()
         });
         cancelled.into_iter().for_each(|step| self.get_mut(step).is_cancellation_stored = true);

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use chrono::{DateTime, Utc};
 use serde_json::Value;
 
-use super::{Engine, holding::check_holds, linked::mark_if_unsettled};
+use super::{Engine, linked::mark_if_unsettled};
 use crate::saga::{
     format::{Action, Cause, Effect, JournalEntry, Progress, StepId, StepProgress},
     function::{State, StuckReason},
@@ -87,7 +87,7 @@ impl Engine {
     ) -> Result<bool, StuckReason> {
         let refused = Cell::new(None);
         let check = |entry: &mut JournalEntry, progress: &Progress, state: &State| {
-            check_holds(entry, progress, state, &self.info, &self.steps, self.hold_time)?;
+            self.holding.check(entry, progress, state, &self.info)?;
             mark_if_unsettled(entry, progress, &self.info);
             check(entry).inspect_err(|reason| {
                 // With other reasons, the result itself may be at fault.
@@ -116,7 +116,7 @@ impl Engine {
     /// Takes over an entry that the execution has applied.
     pub(crate) fn add(&mut self, entry: JournalEntry) {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
-        self.outdate_catching_up(&entry);
+        self.races.note_entry(&entry, self.execution.progress());
         // A cancellation or a pause that was accepted before must make the commit fail.
         self.pending.must_own = true;
         let progress = self.execution.progress();

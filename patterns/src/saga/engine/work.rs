@@ -216,8 +216,7 @@ impl Engine {
         } else {
             request.retries
         };
-        let since =
-            self.resumed_after.filter(|_| retries == Some(u32::MAX) && !self.steps.is_own(step));
+        let since = self.steps.inherited_since(step).filter(|_| retries == Some(u32::MAX));
         Policy {
             key: self.info.idempotency_key(Effect::Execute(step)),
             timeout: request.timeout.unwrap_or(TIMEOUT),
