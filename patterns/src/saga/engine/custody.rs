@@ -82,7 +82,7 @@ impl Engine {
     }
 
     /// Lets any instance claim the saga at a time, or after an input.
-    pub(crate) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
+    pub(super) fn release(&mut self, time: DateTime<Utc>, now: DateTime<Utc>) {
         self.note_unsent_steps();
         self.info.update(self.execution.progress(), now);
         let time = Some(time).filter(|time| time.year() <= LAST_YEAR);
@@ -111,7 +111,7 @@ impl Engine {
     }
 
     /// Releases a new saga that evidently only waits, unless it stays in an instance with this `room`.
-    pub(crate) fn release_if_waiting(&mut self, room: Option<Room>, now: DateTime<Utc>) {
+    pub(super) fn release_if_waiting(&mut self, room: Option<Room>, now: DateTime<Utc>) {
         let mut deadlines = self.needed_effects().into_iter().map(|effect| self.deadline(effect));
         let until =
             deadlines.try_fold(DateTime::<Utc>::MAX_UTC, |first, until| Some(first.min(until?)));
@@ -120,6 +120,13 @@ impl Engine {
             && self.other_wait(now) == Some(OtherWait::Absent)
         {
             self.release(until, now);
+        }
+    }
+
+    /// Lets any instance claim the saga at once, unless it is at rest already.
+    pub(super) fn hand_over(&mut self, now: DateTime<Utc>) {
+        if !self.is_at_rest() {
+            self.release(now, now);
         }
     }
 
@@ -132,7 +139,7 @@ impl Engine {
     }
 
     /// Notes that the saga stays in memory, because something other than a step may wake its function.
-    pub(crate) const fn watch(&mut self) {
+    pub(super) const fn watch(&mut self) {
         self.watched_at = Some(self.progress().entries);
     }
 
@@ -141,7 +148,7 @@ impl Engine {
     }
 
     /// Makes the saga stuck. It is tried again later, unless that could only repeat a refusal.
-    pub(crate) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
+    pub(super) fn stop(&mut self, reason: &StuckReason, now: DateTime<Utc>) {
         let refused = match reason {
             StuckReason::Held { step, until, error } => {
                 return self.hold_turn(*step, error, *until, now);
@@ -184,18 +191,13 @@ impl Engine {
         }
     }
 
-    pub(crate) fn set_broken(&mut self, problem: String, now: DateTime<Utc>) {
+    pub(super) fn set_broken(&mut self, problem: String, now: DateTime<Utc>) {
         let since = self.info.set_broken(problem, now);
         self.custody = Custody::Reload { at: Some(next_attempt(since, now)) };
     }
 
-    /// Leaves a saga that this instance could not restore to those of a lane.
-    pub(crate) fn park(&mut self, lane: Lane) {
-        self.custody = Custody::Parked(lane);
-    }
-
     /// Moves the saga into the lane of its function, before any of its steps is sent.
-    pub(crate) fn adopt(&mut self, was_parked: bool, now: DateTime<Utc>) {
+    pub(super) fn adopt(&mut self, was_parked: bool, now: DateTime<Utc>) {
         self.pending.must_own = true;
         if was_parked && !self.is_at_rest() {
             self.info.update(self.execution.progress(), now);

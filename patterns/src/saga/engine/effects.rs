@@ -158,7 +158,7 @@ impl Engine {
         }
     }
 
-    pub(crate) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
+    pub(super) fn finish(&mut self, done: Done, now: DateTime<Utc>) {
         self.effects.end(&done);
         // Progress would clear the problem that has just made the saga stuck. The effect is repeated after the next load.
         if self.custody.needs_reload() {

@@ -20,7 +20,7 @@ use crate::{
 
 /// The failed attempts of an active saga.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub(super) struct Failures {
     attempts: BTreeMap<Effect, FailedAttempts>,
     unstored: Vec<Effect>,
     /// Whether the store marks the saga as failing, and for which attempts.
@@ -47,12 +47,10 @@ impl Failures {
     }
 
     /// Continues the stored attempts of a saga, and its mark as failing.
-    pub(crate) fn stored(attempts: Vec<FailedAttempts>, mark: Option<FailedAttempts>) -> Self {
-        Self {
-            attempts: attempts.into_iter().map(|it| (it.effect(), it)).collect(),
-            mark: mark.filter(|it| !it.is_wait),
-            ..Self::default()
-        }
+    pub(super) fn restore(&mut self, attempts: Vec<FailedAttempts>, mark: Option<FailedAttempts>) {
+        self.attempts = attempts.into_iter().map(|failed| (failed.effect(), failed)).collect();
+        self.mark = mark.filter(|mark| !mark.is_wait);
+        self.is_incomplete = false;
     }
 
     /// Keeps the earlier description if it is about the same step.
@@ -74,7 +72,7 @@ impl Failures {
         mem::take(&mut self.has_news)
     }
 
-    pub(crate) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
+    pub(super) fn add(&mut self, effect: Effect, error: &HandlerError, now: DateTime<Utc>) {
         let attempts = FailedAttempts::after(self.attempts.get(&effect), effect, error, now);
         self.attempts.insert(effect, attempts);
         self.unstored.push(effect);
@@ -96,7 +94,7 @@ impl Failures {
         !self.unstored.is_empty() || self.needed_mark(status, progress) != self.mark.as_ref()
     }
 
-    pub(crate) fn changes(
+    pub(super) fn changes(
         &self,
         info: &SagaInfo,
         progress: &Progress,

@@ -156,7 +156,7 @@ impl Engine {
     }
 
     /// Passes a result from the state to the function, unless it is held.
-    pub(crate) fn offer(&mut self, input: &Input, now: DateTime<Utc>) {
+    pub(super) fn offer(&mut self, input: &Input, now: DateTime<Utc>) {
         let (Input::Answer(step, _) | Input::Ended(step, _)) = *input else { return };
         let earlier = self.info.holds.steps.get(&step).cloned();
         if earlier.as_ref().is_some_and(|it| it.has_result && it.next.is_some()) {
@@ -307,7 +307,7 @@ impl Engine {
         });
     }
 
-    pub(crate) fn rerun(&mut self, step: StepId) {
+    pub(super) fn rerun(&mut self, step: StepId) {
         let route = self.execution.state().route(step);
         if let Some(route) = route {
             self.info.add_refusal(step);

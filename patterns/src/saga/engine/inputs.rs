@@ -26,7 +26,7 @@ pub(crate) struct UnstoredResults {
 }
 
 impl Engine {
-    pub(crate) fn take_over(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) {
+    pub(super) fn take_over(&mut self, info: SagaInfo, version: u64, now: DateTime<Utc>) {
         if self.stored_version() >= Some(version) {
             return;
         }
@@ -129,7 +129,7 @@ impl Engine {
         }
     }
 
-    pub(crate) fn receive(&mut self, input: Input, now: DateTime<Utc>) {
+    pub(super) fn receive(&mut self, input: Input, now: DateTime<Utc>) {
         let judge = |command| judge(command, Some(&self.info), self.progress());
         match &input {
             Input::Signal { name, value, .. } | Input::Request { name, value, .. } => {

@@ -39,13 +39,12 @@ use serde_json::Value;
 
 pub use self::execution::Execution;
 use self::{
-    custody::Custody, effects::Effects, holding::Holding, next::Phase, pending::Pending,
-    races::Races, step_records::StepRecords,
+    custody::Custody, effects::Effects, failures::Failures, holding::Holding, next::Phase,
+    pending::Pending, races::Races, step_records::StepRecords,
 };
 pub(crate) use self::{
     custody::Room,
     effects::{AttemptWait, AttemptWaits, Done},
-    failures::Failures,
     inputs::UnstoredResults,
     judge::{Command, Ruling, can_be_undone, judge},
     next::{MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings},
@@ -58,7 +57,13 @@ pub(crate) use self::{
 use crate::{
     background::Backoff,
     error::HandlerError,
-    saga::format::{Effect, End, Progress, SagaInfo, StepAddress, StepId, StepProgress},
+    saga::{
+        format::{
+            Effect, End, FailedAttempts, Progress, SagaInfo, StepAddress, StepId, StepProgress,
+        },
+        function::StuckReason,
+    },
+    store::Lane,
 };
 
 /// A saga that this instance executes.
@@ -85,6 +90,20 @@ pub(crate) struct Engine {
 
 /// Something that has happened to a saga.
 pub(crate) enum Trigger<'a> {
+    /// It is new and not stored yet. With the room of its instance, unless it cannot stay there.
+    Started(Option<Room>),
+    /// Its instance leaves it to the next one that has room.
+    HandedOver,
+    /// It was loaded, but its instance cannot run one of its steps.
+    CannotRun(&'a StuckReason),
+    /// Its stored attempts, and its mark as failing. Needed after a load if it [may have some](Engine::may_have_failures).
+    FailuresRead(Vec<FailedAttempts>, Option<FailedAttempts>),
+    /// It could not be restored, and waits in this lane for an instance that can.
+    Parked(Lane),
+    /// It was loaded from a lane other than that of its function.
+    Adopted {
+        was_parked: bool,
+    },
     EffectEnded(Done),
     /// The effect may be retried.
     AttemptFailed(Effect, HandlerError),
@@ -114,6 +133,12 @@ pub(crate) enum Trigger<'a> {
 impl Engine {
     pub(super) fn handle(&mut self, trigger: Trigger<'_>, now: DateTime<Utc>) {
         match trigger {
+            Trigger::Started(room) => self.release_if_waiting(room, now),
+            Trigger::HandedOver => self.hand_over(now),
+            Trigger::CannotRun(reason) => self.stop(reason, now),
+            Trigger::FailuresRead(attempts, mark) => self.failures.restore(attempts, mark),
+            Trigger::Parked(lane) => self.custody = Custody::Parked(lane),
+            Trigger::Adopted { was_parked } => self.adopt(was_parked, now),
             Trigger::EffectEnded(done) => self.finish(done, now),
             Trigger::AttemptFailed(effect, error) => self.failures.add(effect, &error, now),
             Trigger::StateRead(info, version) => self.take_over(*info, version, now),

@@ -129,10 +129,6 @@ impl Engine {
     pub(crate) const fn may_have_failures(&self) -> bool {
         self.failures.is_incomplete()
     }
-
-    pub(crate) fn restore_failures(&mut self, failures: Failures) {
-        self.failures = failures;
-    }
 }
 
 fn unknown_function(name: &str) -> String {

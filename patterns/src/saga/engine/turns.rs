@@ -80,7 +80,7 @@ impl Engine {
     }
 
     /// Returns whether the function has received a result.
-    pub(crate) fn turn(
+    pub(super) fn turn(
         &mut self,
         now: DateTime<Utc>,
         check: impl Fn(&JournalEntry) -> Result<(), StuckReason>,
@@ -114,7 +114,7 @@ impl Engine {
     }
 
     /// Takes over an entry that the execution has applied.
-    pub(crate) fn add(&mut self, entry: JournalEntry) {
+    pub(super) fn add(&mut self, entry: JournalEntry) {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
         self.races.note_entry(&entry, self.execution.progress());
         // A cancellation or a pause that was accepted before must make the commit fail.

@@ -111,7 +111,7 @@ pub(crate) struct MarkKeys {
 }
 
 impl Engine {
-    pub(crate) fn assignment(&mut self, effect: Effect, now: DateTime<Utc>) -> Assignment {
+    pub(super) fn assignment(&mut self, effect: Effect, now: DateTime<Utc>) -> Assignment {
         let (work, policy) = match effect {
             Effect::Execute(step) => (self.work(step), self.policy(step, now)),
             Effect::Undo(step) => (self.undo(step), self.undo_policy(step)),

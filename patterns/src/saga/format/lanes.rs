@@ -63,6 +63,30 @@ pub(crate) fn patched_function(lane: &Lane) -> Option<&str> {
     Some(lane.name.strip_prefix(PATCH)?.split_once('/')?.1)
 }
 
+/// What an instance lacks to run a saga.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Lack<'a> {
+    Function,
+    Patch(&'a str),
+}
+
+/// Returns the lane in which an instance of the tenant `own` leaves a saga to those that may be able to run it.
+pub(crate) fn lane_of_others(
+    own: &Tenant,
+    function: &str,
+    lack: Lack<'_>,
+    found_in: &Lane,
+) -> Lane {
+    match lack {
+        Lack::Patch(patch) => Lane::new(own.clone(), patch_lane(function, patch)),
+        // A saga without a tenant may belong to another one.
+        Lack::Function if found_in.name.is_empty() => {
+            Lane::new(found_in.tenant.clone(), function_lane(function))
+        }
+        Lack::Function => unparked(found_in),
+    }
+}
+
 /// # Errors
 ///
 /// [`ErrorKind::Mismatch`] if the saga in this lane belongs to another tenant.
@@ -195,5 +219,23 @@ impl Lanes {
             }
             is_changed
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_patch_moves_a_saga_to_the_tenant_of_the_instance() {
+        let own = Tenant::named("shop");
+        let lane = |lack, found_in: &Lane| lane_of_others(&own, "order", lack, found_in);
+        let usual = Lane::new(Tenant::default(), "order");
+        let patched = Lane::new(own.clone(), patch_lane("order", "reserve"));
+
+        assert_eq!(lane(Lack::Function, &Lane::default()), usual);
+        assert_eq!(lane(Lack::Function, &parked(&usual)), usual);
+        assert_eq!(lane(Lack::Function, &patched), patched);
+        assert_eq!(lane(Lack::Patch("reserve"), &usual), patched);
     }
 }

@@ -46,8 +46,8 @@ pub(crate) use self::{
     inputs::{End, Input, Seen, StepAddress, id_taken},
     journal::{Addressee, CommandParams, Method, NUMBER_MARK, whole_millis},
     lanes::{
-        Lanes, check_tenant, function_lane, is_parked, parked, patch_lane, patched_function,
-        unparked,
+        Lack, Lanes, check_tenant, function_lane, is_parked, lane_of_others, parked, patch_lane,
+        patched_function, unparked,
     },
     patches::{Patches, UNSETTLED},
     payload::{Route, first_name},

@@ -8,13 +8,13 @@ use postrider_core::{ErrorKind, Escaped, Result};
 use super::instance::Instance;
 use crate::{
     saga::{
-        engine::{Engine, Failures, Resumed, STORE_RETRIES},
+        engine::{Engine, Resumed, STORE_RETRIES, Trigger},
         format::{
-            FailureRecord, JournalEntry, SagaInfo, SagaStatus, UNFINISHED, function_lane,
-            is_parked, parked, patch_lane, read_attempts, read_journal, unparked,
+            FailureRecord, JournalEntry, Lack, SagaInfo, SagaStatus, UNFINISHED, function_lane,
+            is_parked, lane_of_others, parked, patch_lane, read_attempts, read_journal,
         },
     },
-    store::{Changes, Expected, Item, ItemChange, Lane, StoreFeature, kinds::FAILING_SAGA},
+    store::{Changes, Expected, Item, ItemChange, StoreFeature, kinds::FAILING_SAGA},
 };
 
 /// The delay until an instance tries again to read a saga that was stored by a newer release.
@@ -89,31 +89,27 @@ impl Instance {
             && !saga.is_at_rest()
             && let Err(reason) = self.steps.check_running(saga.info(), saga.progress())
         {
-            saga.stop(&reason, now);
+            saga.handle(Trigger::CannotRun(&reason), now);
         }
         if saga.may_have_failures() {
             let (attempts, mark) =
                 tokio::try_join!(read_attempts(store, saga.info()), store.item(FAILING_SAGA, id))?;
             let mark =
                 mark.as_ref().and_then(FailureRecord::from_item).map(|record| record.attempts);
-            saga.restore_failures(Failures::stored(attempts, mark));
+            saga.handle(Trigger::FailuresRead(attempts, mark), now);
         }
         if !store.supports(StoreFeature::Tenants) {
             return Ok(Some(saga));
         }
-        let lane_of_others = match unknown_patch {
+        let lack = match &unknown_patch {
             Some(patch) => {
-                self.lanes.lack_patch(patch_lane(&name, &patch));
-                Some(self.lanes.own(patch_lane(&name, &patch)))
+                self.lanes.lack_patch(patch_lane(&name, patch));
+                Some(Lack::Patch(patch))
             }
-            None if function.is_some() => None,
-            // A saga without a tenant may belong to another one.
-            None if found_in.name.is_empty() => {
-                Some(Lane::new(found_in.tenant.clone(), function_lane(&name)))
-            }
-            None => Some(unparked(&found_in)),
+            None => function.is_none().then_some(Lack::Function),
         };
-        if let Some(lane) = lane_of_others {
+        if let Some(lack) = lack {
+            let lane = lane_of_others(&self.lanes.tenant, &name, lack, &found_in);
             let is_reported = was_stuck && found_in == parked(&lane);
             if !is_reported && !self.is_abandoned(&lane).await? {
                 let change = unchanged(item).in_lane(lane).due_at(DateTime::UNIX_EPOCH);
@@ -122,14 +118,14 @@ impl Instance {
             }
             // Otherwise only undos remain, which need no function.
             if saga.custody().needs_reload() {
-                saga.park(parked(&lane));
+                saga.handle(Trigger::Parked(parked(&lane)), now);
                 return Ok(Some(saga));
             }
         } else if !saga.custody().needs_reload() {
             self.learn_patches(&name, &journal);
         }
         if found_in != self.lanes.own(function_lane(&name)) {
-            saga.adopt(is_parked(&found_in), now);
+            saga.handle(Trigger::Adopted { was_parked: is_parked(&found_in) }, now);
         }
         Ok(Some(saga))
     }

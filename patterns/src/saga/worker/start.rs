@@ -10,7 +10,7 @@ use crate::{
     background::Backoff,
     saga::{
         client::{SagaClient, Start},
-        engine::Engine,
+        engine::{Engine, Trigger},
         format::{JournalEntry, ReplyAddress, SagaInfo, storage},
         function::SagaFunction,
         steps::StepSaga,
@@ -59,10 +59,8 @@ impl Instance {
             return self.client().prepare_pending(start).await;
         };
         let now = self.env.timestamp();
-        saga.release_if_waiting(None, now);
-        if !saga.is_at_rest() {
-            saga.release(now, now);
-        }
+        saga.handle(Trigger::Started(None), now);
+        saga.handle(Trigger::HandedOver, now);
         let changes = self.changes(&mut saga).await?;
         storage::check(&changes)?;
         changes.check()?;
@@ -80,13 +78,12 @@ impl Instance {
         };
         let Some(mut slot) = self.slots.reserve(start.saga_id) else { return Ok(false) };
         let now = self.env.timestamp();
-        saga.release_if_waiting(Some(self.room()), now);
+        saga.handle(Trigger::Started(Some(self.room())), now);
         // A stop must wait for the commit, or it could not hand the saga over.
         let mut starting = Some(self.tasks.token());
         if !saga.is_at_rest() && !self.activate(&mut slot) {
             starting = None;
-            // The next instance that has room continues it.
-            saga.release(now, now);
+            saga.handle(Trigger::HandedOver, now);
         }
         let mut family = Family::default();
         let stored = self.commit(&mut saga, &mut family).await;
