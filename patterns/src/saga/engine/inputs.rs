@@ -9,7 +9,7 @@ use super::{
     Engine,
     custody::Custody,
     judge::{Command, Ruling, judge, outruns_cancellation, outruns_pause},
-    next::Phase,
+    round::RoundEvent,
 };
 use crate::{
     error::{ErrorClass, HandlerError},
@@ -30,12 +30,8 @@ impl Engine {
         if self.stored_version() >= Some(version) {
             return;
         }
-        if !self.take_inputs(info, version, now) {
-            self.phase = Phase::Outdated;
-        } else if matches!(self.phase, Phase::CommitFailed) {
-            // A sender was faster. A delay before the next attempt would only let it fill the inbox.
-            self.phase = Phase::Committing;
-        }
+        let is_taken = self.take_inputs(info, version, now);
+        self.round.apply(if is_taken { RoundEvent::StateTaken } else { RoundEvent::Outdated });
     }
 
     /// Takes over the inputs and the version of a newer state. Returns false if the saga must be loaded again instead.

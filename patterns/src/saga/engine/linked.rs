@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 
-use super::{Engine, custody::Custody, next::Phase};
+use super::{Engine, custody::Custody, round::RoundEvent};
 use crate::{
     error::HandlerError,
     saga::format::{
@@ -52,7 +52,7 @@ impl Engine {
             && self.progress().is_running(to.step)
             && self.info.result_of(to.step).is_none();
         if waits {
-            self.phase = Phase::Ready;
+            self.round.apply(RoundEvent::Ended);
             self.custody = Custody::Owned;
             self.pending.must_own = true;
             self.pending.carries_child = true;

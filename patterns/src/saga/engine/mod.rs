@@ -5,6 +5,7 @@
 //! | question | module |
 //! |---|---|
 //! | in which order a saga does what, and what a pause stops | [`next`] |
+//! | how far it is in that order | [`round`] |
 //! | whether it can still be undone, and which commands it accepts | [`mod@judge`] |
 //! | what its next commit holds | [`pending`] |
 //! | when it leaves the memory, and when it is stuck | [`custody`] |
@@ -24,6 +25,7 @@ mod other_waits;
 mod pending;
 mod races;
 mod restore;
+mod round;
 mod sending;
 mod stalled_waits;
 mod step_records;
@@ -39,23 +41,29 @@ use serde_json::Value;
 
 pub use self::execution::Execution;
 use self::{
-    custody::Custody, effects::Effects, failures::Failures, holding::Holding, next::Phase,
-    pending::Pending, races::Races, step_records::StepRecords,
+    custody::Custody,
+    effects::Effects,
+    failures::Failures,
+    holding::Holding,
+    pending::Pending,
+    races::Races,
+    round::{Round, RoundEvent},
+    step_records::StepRecords,
 };
 pub(crate) use self::{
     custody::Room,
     effects::{AttemptWait, AttemptWaits, Done},
     inputs::UnstoredResults,
     judge::{Command, Ruling, can_be_undone, judge},
-    next::{MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings},
+    next::{MAX_IDLE, Need, Run, Surroundings},
     other_waits::has_timer,
     pending::{Encoder, Terms},
     races::{Awaited, CaughtUp},
     restore::Resumed,
+    round::STORE_RETRIES,
     work::{Assignment, MarkKeys, Policy, UndoSignal, Unfinished, UnfinishedWork, Withdrawn, Work},
 };
 use crate::{
-    background::Backoff,
     error::HandlerError,
     saga::{
         format::{
@@ -74,7 +82,7 @@ pub(crate) struct Engine {
     /// The length of the journal in the store.
     stored_entries: u64,
     execution: Execution,
-    phase: Phase,
+    round: Round,
     custody: Custody,
     pending: Pending,
     steps: StepRecords,
@@ -82,8 +90,6 @@ pub(crate) struct Engine {
     failures: Failures,
     races: Races,
     holding: Holding,
-    /// The delays between the attempts of the current commit.
-    commit_delays: Backoff,
     /// The length of the journal when it was last found that something other than a step may wake the function.
     watched_at: Option<u64>,
 }
@@ -150,9 +156,12 @@ impl Engine {
             Trigger::EventMissed(step, problem) => self.miss_event(step, &problem, now),
             Trigger::NotCaughtUp(pause) => self.races.postpone(now + pause),
             Trigger::OtherWaitSearched(is_found) => self.end_search(is_found),
-            Trigger::Idle(until) => self.phase = self.try_release(until, now, None),
-            Trigger::Outdated => self.phase = Phase::Outdated,
-            Trigger::Lost => self.phase = Phase::Lost,
+            Trigger::Idle(until) => {
+                let event = self.try_release(until, now, None);
+                self.round.apply(event);
+            }
+            Trigger::Outdated => self.round.apply(RoundEvent::Outdated),
+            Trigger::Lost => self.round.apply(RoundEvent::Lost),
         }
     }
 

@@ -30,20 +30,16 @@ use super::{
     effects::{AttemptWaits, Effects},
     other_waits::OtherWait,
     races::Awaited,
+    round::{Phase, Plan, RoundEvent, Search},
     work::Assignment,
 };
 use crate::{
-    background::Backoff,
     error::{ErrorClass, class_of},
     saga::{
         format::{Effect, JournalEntry},
         function::StuckReason,
     },
 };
-
-/// The delays between attempts to use the store.
-pub(crate) const STORE_RETRIES: Backoff =
-    Backoff::new(Duration::from_millis(5), Duration::from_secs(5));
 
 /// A waiting saga that [stays in memory](Engine::stays_in_memory) is released after this time, unless its wait is nearly over.
 pub(crate) const MAX_IDLE: Duration = Duration::from_secs(5);
@@ -101,64 +97,34 @@ pub(crate) struct Run {
     pub(crate) heeds_stop: bool,
 }
 
-/// How far the saga is in its round.
-pub(super) enum Phase {
-    Ready,
-    /// It only waits, and is released unless its function has another wait. Otherwise it follows the plan, or begins a round.
-    Searching {
-        until: DateTime<Utc>,
-        since: DateTime<Utc>,
-        plan: Option<Plan>,
-    },
-    Planned(Plan),
-    Committing,
-    Conflicted,
-    CommitFailed,
-    AtRest,
-    Outdated,
-    Lost,
-}
-
-/// The conclusions at the beginning of a round.
-#[derive(Default)]
-pub(super) struct Plan {
-    is_paused: bool,
-    effects: Vec<Effect>,
-    /// Set if it only waits, for a time or for others.
-    continues_at: Option<DateTime<Utc>>,
-    alarm: Option<DateTime<Utc>>,
-    has_report: bool,
-    catch_up: Option<DateTime<Utc>>,
-}
-
 impl Engine {
     pub(crate) fn next(&mut self, around: &Surroundings<'_>) -> Need {
         loop {
-            let (phase, need) = match mem::replace(&mut self.phase, Phase::Ready) {
+            let (event, need) = match self.round.phase() {
                 Phase::Ready if self.info.is_paused() => (self.plan_pause(around), None),
                 Phase::Ready => (self.plan(around), None),
-                searching @ Phase::Searching { .. } => (searching, Some(Need::SearchOtherWait)),
-                Phase::Planned(plan) => self.follow(plan, around),
+                Phase::Searching(_) => return Need::SearchOtherWait,
+                Phase::Planned(_) => self.follow_plan(around),
                 // After a conflict, the newer state may already have all changes of this copy.
-                Phase::Committing if !self.has_changes() => (Phase::Ready, None),
-                Phase::Committing => (Phase::Committing, Some(Need::Commit { after: None })),
-                Phase::Conflicted => (Phase::CommitFailed, Some(Need::ReadState)),
-                Phase::CommitFailed => (
-                    Phase::Committing,
-                    Some(Need::Commit { after: Some(self.commit_delays.next_delay()) }),
-                ),
-                Phase::AtRest => (Phase::AtRest, Some(Need::Rest)),
-                Phase::Outdated => (Phase::Outdated, Some(Need::Reload(self.effects.abandon()))),
-                Phase::Lost => (Phase::Lost, Some(Need::Leave)),
+                Phase::Committing if !self.has_changes() => (RoundEvent::Ended, None),
+                Phase::Committing => return Need::Commit { after: None },
+                Phase::Conflicted => (RoundEvent::StateRequested, Some(Need::ReadState)),
+                Phase::CommitFailed => {
+                    let after = Some(self.round.next_commit_delay());
+                    (RoundEvent::CommitRepeated, Some(Need::Commit { after }))
+                }
+                Phase::AtRest => return Need::Rest,
+                Phase::Outdated => return Need::Reload(self.effects.abandon()),
+                Phase::Lost => return Need::Leave,
             };
-            self.phase = phase;
+            self.round.apply(event);
             if let Some(need) = need {
                 return need;
             }
         }
     }
 
-    fn plan(&mut self, around: &Surroundings<'_>) -> Phase {
+    fn plan(&mut self, around: &Surroundings<'_>) -> RoundEvent {
         let now = around.now;
         let is_waiting = self.advance(now, around.check) && self.next_input().is_none();
         let effects = self.needed_effects();
@@ -175,16 +141,16 @@ impl Engine {
             Some(until) if !self.is_at_rest() && !self.stays_in_memory(until, around.room, now) => {
                 self.try_release(until, now, Some(plan))
             }
-            _ => Phase::Planned(plan),
+            _ => RoundEvent::Planned(plan),
         }
     }
 
-    fn plan_pause(&mut self, around: &Surroundings<'_>) -> Phase {
+    fn plan_pause(&mut self, around: &Surroundings<'_>) -> RoundEvent {
         let plan = Plan { is_paused: true, ..self.plan_reports(around.now) };
         if !self.is_at_rest() && !self.has_attempts(around.waits) {
             self.release(DateTime::<Utc>::MAX_UTC, around.now);
         }
-        Phase::Planned(plan)
+        RoundEvent::Planned(plan)
     }
 
     fn plan_reports(&mut self, now: DateTime<Utc>) -> Plan {
@@ -192,33 +158,33 @@ impl Engine {
         Plan { alarm, has_report: self.failures.take_news(), ..Plan::default() }
     }
 
-    fn follow(&mut self, mut plan: Plan, around: &Surroundings<'_>) -> (Phase, Option<Need>) {
+    fn follow_plan(&mut self, around: &Surroundings<'_>) -> (RoundEvent, Option<Need>) {
+        let mut plan = self.round.take_plan();
         if around.is_stopping {
             self.note_unsent_steps();
         } else if !self.is_at_rest() && !plan.is_paused {
             self.take_unsent_steps();
         }
         if self.has_changes() {
-            self.commit_delays = STORE_RETRIES;
             // After a repair, any instance can run the undos of a stuck saga.
             let is_stuck = self.custody.needs_reload();
             return (
-                Phase::Committing,
+                RoundEvent::Changed,
                 is_stuck.then(|| Need::EndClosures(self.effects.abandon())),
             );
         }
         let has_closure = || self.effects.has_running_closure(around.waits);
         if let Some(input) = self.next_input().filter(|_| !plan.is_paused && !has_closure()) {
-            return (Phase::Ready, Some(Need::BeginNextRun(input.clone())));
+            return (RoundEvent::Ended, Some(Need::BeginNextRun(input.clone())));
         }
         if mem::take(&mut plan.has_report) {
-            return (Phase::Planned(plan), Some(Need::ReportFailures));
+            return (RoundEvent::Planned(plan), Some(Need::ReportFailures));
         }
         if let Some(until) = plan.catch_up {
-            return (Phase::Ready, Some(Need::CatchUp(until, self.awaited())));
+            return (RoundEvent::Ended, Some(Need::CatchUp(until, self.awaited())));
         }
         if around.is_stopping && !has_closure() {
-            return (Phase::Lost, None);
+            return (RoundEvent::Lost, None);
         }
         let waits_for_others = self.progress().has_awaited_steps() || self.is_watched();
         let mut run = Run {
@@ -233,7 +199,7 @@ impl Engine {
             run.cancel = self.effects.retain(&plan.effects);
             run.start = self.start_effects(&plan.effects, around.now);
         }
-        (Phase::Ready, Some(Need::Run(run)))
+        (RoundEvent::Ended, Some(Need::Run(run)))
     }
 
     /// Releases a saga that only waits, unless something other than a step may wake it.
@@ -242,48 +208,48 @@ impl Engine {
         until: DateTime<Utc>,
         now: DateTime<Utc>,
         plan: Option<Plan>,
-    ) -> Phase {
+    ) -> RoundEvent {
         match self.other_wait(now) {
-            Some(OtherWait::Hidden) => return Phase::Searching { until, since: now, plan },
+            Some(OtherWait::Hidden) => {
+                return RoundEvent::SearchBegun(Search { until, since: now, plan });
+            }
             Some(OtherWait::Absent) => self.release(until, now),
             Some(OtherWait::Present) => self.watch(),
             None => {}
         }
-        plan.map_or(Phase::Ready, Phase::Planned)
+        plan.map_or(RoundEvent::Ended, RoundEvent::Planned)
     }
 
     pub(super) fn end_search(&mut self, is_found: Option<bool>) {
-        let Phase::Searching { until, since, plan } = mem::replace(&mut self.phase, Phase::Ready)
-        else {
-            return;
-        };
-        match is_found {
-            Some(true) => self.watch(),
-            Some(false) => self.release(until, since),
-            // The next round tries again.
-            None => {}
+        if let Phase::Searching(Search { until, since, .. }) = *self.round.phase() {
+            match is_found {
+                Some(true) => self.watch(),
+                Some(false) => self.release(until, since),
+                // The next round tries again.
+                None => {}
+            }
         }
-        self.phase = plan.map_or(Phase::Ready, Phase::Planned);
+        self.round.apply(RoundEvent::SearchEnded);
     }
 
     pub(super) fn end_commit(&mut self) {
         self.set_stored();
         if self.is_at_rest() {
-            self.phase = Phase::AtRest;
+            self.round.apply(RoundEvent::StoredAtRest);
             // The worker drops them. The end of a child can still continue this copy.
             self.effects = Effects::default();
             self.races.end_postponement();
-        } else if !matches!(self.phase, Phase::Planned(_)) {
-            self.phase = Phase::Ready;
+        } else {
+            self.round.apply(RoundEvent::Stored);
         }
     }
 
     pub(super) fn fail_commit(&mut self, error: &postrider_core::Error, now: DateTime<Utc>) {
-        self.phase = if self.pending.carries_child {
+        let event = if self.pending.carries_child {
             // The child stores its end itself now, so this copy is ahead of the store.
-            Phase::Outdated
+            RoundEvent::Outdated
         } else if error.kind() == ErrorKind::Conflict {
-            Phase::Conflicted
+            RoundEvent::Conflict
         } else {
             if class_of(error) == ErrorClass::Invalid && !self.pending.entries.is_empty() {
                 let entries = mem::take(&mut self.pending.entries);
@@ -293,7 +259,8 @@ impl Engine {
                     entries.iter().for_each(|entry| self.keep_success(entry));
                 }
             }
-            Phase::CommitFailed
+            RoundEvent::NotStored
         };
+        self.round.apply(event);
     }
 }

@@ -12,9 +12,9 @@ use super::{
     execution::Execution,
     failures::Failures,
     holding::Holding,
-    next::{Phase, STORE_RETRIES},
     pending::Pending,
     races::Races,
+    round::Round,
     step_records::{Sending, StepRecords},
 };
 use crate::saga::{
@@ -119,9 +119,8 @@ impl Engine {
             races: Races::default(),
             watched_at: None,
             holding: Holding::new(hold_time),
-            phase: Phase::Ready,
+            round: Round::new(),
             effects: Effects::default(),
-            commit_delays: STORE_RETRIES,
         }
     }
 

@@ -1,4 +1,7 @@
 //! The states of a step, and all transitions between them.
+//!
+//! A failed task with an undo is `BeingCancelled` before that undo runs. The public [`StepStatus`] calls all three states of
+//! undoing `Compensating`.
 
 use chrono::{DateTime, Utc};
 
