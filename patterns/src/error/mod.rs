@@ -62,6 +62,6 @@ pub use self::{
 pub(crate) use self::{
     earlier_runs::EarlierRuns,
     fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
-    saga::{HELD, SagaEnded},
+    saga::SagaEnded,
     text::{shorten, truncate},
 };

@@ -2,8 +2,8 @@ use thiserror::Error;
 
 use super::{ErrorClass, HandlerError, class_of};
 
-/// Begins each problem that a hold has caused. It is a part of the stored format.
-pub(crate) const HELD: &str = "held until ";
+/// Begins each problem that a hold has caused.
+const HELD: &str = "held until ";
 
 /// The source of the error for a signal, which distinguishes an ended saga from an unknown one.
 #[derive(Debug, Error)]

@@ -81,10 +81,7 @@ impl SagaClient {
                 }
                 if info.result.is_none() && env.now() >= search_at {
                     if let Some(child) = Box::pin(self.held_descendant(&info)).await? {
-                        let problem = child
-                            .problem
-                            .map(|it| format!("{it}. This concerns its child '{}'", child.id));
-                        info.problem = problem;
+                        info.show_hold_of(&child);
                         return Ok(info);
                     }
                     search_at = env.deadline(searches.next_delay());

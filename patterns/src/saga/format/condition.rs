@@ -1,9 +1,9 @@
 //! Whether a saga needs help, and how its state stores that.
 //!
-//! The state has one status, `Stuck`, for all conditions but the normal one, and a text for the operator. The condition is read
-//! from that text, so [`HELD`] and [`retried`] are part of the stored format.
+//! The state has one status, `Stuck`, for all conditions but the normal one. The condition follows from [`StuckBy`] and the holds.
 
 use chrono::{DateTime, Utc};
+use serde::{Deserialize, Serialize};
 
 use super::{
     holds::{Hold, Holds},
@@ -12,7 +12,7 @@ use super::{
     journal::StepId,
     progress::Progress,
 };
-use crate::error::{HELD, codes};
+use crate::error::codes;
 
 /// What keeps a saga from going on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +26,15 @@ pub(crate) enum Condition {
     Paused,
     /// It has a [reason](crate::saga::StuckReason) to be stuck. That stays until a later attempt makes progress.
     Broken,
+}
+
+/// The origin of the [problem](SagaInfo::problem) of a stuck saga. A paused or broken saga can have holds too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum StuckBy {
+    Hold,
+    Pause,
+    Breakage,
 }
 
 impl SagaInfo {
@@ -44,17 +53,25 @@ impl SagaInfo {
     }
 
     pub(crate) fn condition(&self) -> Condition {
-        let is_held = self.problem.as_ref().is_some_and(|problem| problem.starts_with(HELD));
         if self.status != SagaStatus::Stuck {
             Condition::Normal
         } else if self.is_paused() {
             Condition::Paused
-        } else if !is_held || !self.holds.is_holding() {
+        } else if !self.is_stuck_by_hold() || !self.holds.is_holding() {
             Condition::Broken
         } else if self.holds.all().all(|(_, hold)| hold.is_retried) {
             Condition::Retried
         } else {
             Condition::Held
+        }
+    }
+
+    /// Whether its problem describes a hold.
+    pub(crate) fn is_stuck_by_hold(&self) -> bool {
+        match self.stuck_by {
+            Some(origin) => origin == StuckBy::Hold,
+            // States from before 0.2.0 lack the field. This is the only reader of their text, and serves only them.
+            None => self.problem.as_ref().is_some_and(|problem| problem.starts_with("held until ")),
         }
     }
 
@@ -73,16 +90,35 @@ impl SagaInfo {
     /// Derives the status and the problem from the progress, the pause and the holds. The saga is no longer broken.
     pub(crate) fn reassess(&mut self, progress: &Progress) {
         let status = SagaStatus::of(progress);
-        (self.problem, self.stuck_since) =
-            problem(&self.holds, progress).filter(|_| !status.is_final()).unzip();
+        let stuck = problem(&self.holds, progress).filter(|_| !status.is_final());
+        let (problem, since) = stuck.unzip();
+        self.set_problem(problem, if self.is_paused() { StuckBy::Pause } else { StuckBy::Hold });
+        self.stuck_since = since;
         self.status = if self.problem.is_some() { SagaStatus::Stuck } else { status };
     }
 
     /// Returns since when the saga is stuck.
     pub(crate) fn set_broken(&mut self, problem: String, now: DateTime<Utc>) -> DateTime<Utc> {
         self.status = SagaStatus::Stuck;
-        self.problem = Some(problem);
+        self.set_problem(Some(problem), StuckBy::Breakage);
         *self.stuck_since.get_or_insert(now)
+    }
+
+    /// Shows a caller the problem of a held descendant. This copy is not stored.
+    pub(crate) fn show_hold_of(&mut self, child: &Self) {
+        let problem = child.problem.as_ref();
+        let problem = problem.map(|text| format!("{text}. This concerns its child '{}'", child.id));
+        self.set_problem(problem, StuckBy::Hold);
+    }
+
+    /// Shows a caller why a program could not continue the saga. This copy is not stored.
+    pub(crate) fn show_breakage(&mut self, problem: Option<String>) {
+        self.set_problem(problem, StuckBy::Breakage);
+    }
+
+    fn set_problem(&mut self, problem: Option<String>, origin: StuckBy) {
+        self.stuck_by = problem.is_some().then_some(origin);
+        self.problem = problem;
     }
 }
 
@@ -109,10 +145,9 @@ fn held(step: Option<StepId>, hold: &Hold, progress: &Progress) -> String {
     };
     let subject = step.map_or_else(|| "the function".to_owned(), |step| progress.describe(step));
     let until = hold.until.format("%F %T");
-    format!("{HELD}{until} UTC, because {subject} has failed: {}. {advice}", hold.error)
+    format!("held until {until} UTC, because {subject} has failed: {}. {advice}", hold.error)
 }
 
-/// No byte of this text may change.
 fn retried(step: Option<StepId>, hold: &Hold) -> String {
     let advice = match hold.error.code() {
         codes::MESSAGE_LOST => "Answer the step if the task has run, and rerun it otherwise",
@@ -121,7 +156,7 @@ fn retried(step: Option<StepId>, hold: &Hold) -> String {
     let subject = step.map_or_else(|| "the function".to_owned(), |step| format!("step {step}"));
     let until = hold.until.format("%F %T");
     let (code, message) = (hold.error.code(), hold.error.message());
-    format!("{HELD}{until} UTC, because {subject} has failed: {code}: {message}. {advice}")
+    format!("held until {until} UTC, because {subject} has failed: {code}: {message}. {advice}")
 }
 
 #[cfg(test)]
@@ -139,23 +174,41 @@ mod tests {
         assert!(info.ignores_retry());
     }
 
-    #[test]
-    fn a_retried_hold_keeps_its_stored_text_and_needs_no_help() {
+    fn held_saga() -> SagaInfo {
         let now = DateTime::UNIX_EPOCH;
         let mut info = SagaInfo::new("order-7", "order", uuid::Uuid::nil(), now);
         let hold = Hold::after(None, &HandlerError::internal("no").with_code("BUG"), now, now);
         info.holds.steps.insert(2, hold);
         info.reassess(&Progress::default());
+        info
+    }
+
+    #[test]
+    fn a_retried_hold_needs_no_help() {
+        let mut info = held_saga();
         assert_eq!(info.condition(), Condition::Held);
 
         info.holds.retry();
         info.reassess(&Progress::default());
-        let stored = "held until 1970-01-01 00:00:00 UTC, because step 2 has failed: BUG: no. It is tried again as soon as an \
-                      instance of this release runs";
-        assert_eq!(info.problem.as_deref(), Some(stored));
         assert!(!info.needs_help());
 
-        info.set_broken("the function has changed".to_owned(), now);
+        info.set_broken("the function has changed".to_owned(), DateTime::UNIX_EPOCH);
         assert!(info.needs_help());
+    }
+
+    #[test]
+    fn the_text_decides_the_condition_only_in_a_state_without_the_field() {
+        let condition = |stuck_by: Option<&str>, problem: &str| {
+            let mut state = serde_json::to_value(held_saga()).unwrap();
+            let fields = state.as_object_mut().unwrap();
+            assert_eq!(fields.remove("stuck_by"), Some("hold".into()));
+            fields.extend(stuck_by.map(|origin| ("stuck_by".to_owned(), origin.into())));
+            fields.insert("problem".to_owned(), problem.into());
+            serde_json::from_str::<SagaInfo>(&state.to_string()).unwrap().condition()
+        };
+        assert_eq!(condition(Some("hold"), "other words"), Condition::Held);
+        assert_eq!(condition(Some("breakage"), "held until noon"), Condition::Broken);
+        assert_eq!(condition(None, "held until noon"), Condition::Held);
+        assert_eq!(condition(None, "other words"), Condition::Broken);
     }
 }

@@ -83,7 +83,7 @@ impl Verifier<'_> {
                     is_own.then(|| self.find_problem(&info, &journal, &progress)).flatten()
                 }
             };
-            info.problem = problem.filter(|_| is_own);
+            info.show_breakage(problem.filter(|_| is_own));
             self.stuck.extend(info.problem.is_some().then_some(info));
         }
         Ok(())

@@ -18,6 +18,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    condition::StuckBy,
     conversation::Conversation,
     failed_attempts::FailedAttempts,
     holds::Holds,
@@ -138,6 +139,9 @@ pub struct SagaInfo {
     /// The calls and local steps that an instance has journaled, but left to another one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unsent: BTreeSet<StepId>,
+    /// Set together with `problem`. States from before 0.2.0 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) stuck_by: Option<StuckBy>,
     #[serde(skip)]
     is_unreadable: bool,
 }
@@ -336,6 +340,7 @@ impl SagaInfo {
             holds: Holds::default(),
             conversation: Some(Conversation::default()),
             unsent: BTreeSet::new(),
+            stuck_by: None,
             is_unreadable: false,
         }
     }
@@ -360,7 +365,9 @@ impl SagaInfo {
             _ => SagaStatus::Completed,
         };
         let info = Self::new(&item.key, name, Uuid::nil(), started_at.unwrap_or_default());
-        Self { status, problem: Some(format!("{error:?}")), is_unreadable: true, ..info }
+        let mut info = Self { status, is_unreadable: true, ..info };
+        info.show_breakage(Some(format!("{error:?}")));
+        info
     }
 
     pub(crate) const fn run_id(&self) -> Uuid {
