@@ -56,7 +56,7 @@ pub use self::{
     handler::{HandlerError, StdHandlerError},
     publish::{PartlySent, PublishError},
     rpc::RpcError,
-    saga::SagaError,
+    saga::{SagaError, SagaProblem},
     stream::StreamError,
 };
 pub(crate) use self::{

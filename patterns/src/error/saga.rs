@@ -1,9 +1,8 @@
+use std::{fmt, ops::Deref};
+
 use thiserror::Error;
 
 use super::{ErrorClass, HandlerError, class_of};
-
-/// Begins each problem that a hold has caused.
-const HELD: &str = "held until ";
 
 /// The source of the error for a signal, which distinguishes an ended saga from an unknown one.
 #[derive(Debug, Error)]
@@ -21,7 +20,7 @@ pub enum SagaError {
     Failed(HandlerError),
     /// The saga needs an operator or a new release. It continues afterwards.
     #[error("the saga is stuck: {0}")]
-    Stuck(String),
+    Stuck(SagaProblem),
     /// The saga could not be started, or its result is not available. It may be running.
     #[error(transparent)]
     Other(#[from] postrider_core::Error),
@@ -34,8 +33,8 @@ impl SagaError {
     /// Whether the saga is stuck because a failure is [held](crate::saga::Sagas::hold_failures). It continues by itself once the
     /// cause is gone. As a [`HandlerError`], this has the code [`SAGA_HELD`](super::codes::SAGA_HELD) and the HTTP status 503.
     #[must_use]
-    pub fn is_held(&self) -> bool {
-        matches!(self, Self::Stuck(problem) if problem.starts_with(HELD))
+    pub const fn is_held(&self) -> bool {
+        matches!(self, Self::Stuck(problem) if problem.is_held)
     }
 
     /// The class of the error.
@@ -47,5 +46,45 @@ impl SagaError {
             Self::Stuck(_) => ErrorClass::Unknown,
             Self::Other(error) => class_of(error),
         }
+    }
+}
+
+/// Why a saga is [stuck](SagaError::Stuck), and what to do. It dereferences to that text.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SagaProblem {
+    text: String,
+    is_held: bool,
+}
+
+impl SagaProblem {
+    pub(crate) const fn new(text: String, is_held: bool) -> Self {
+        Self { text, is_held }
+    }
+}
+
+/// Creates the problem of a saga that is not [held](SagaError::is_held).
+impl From<String> for SagaProblem {
+    fn from(text: String) -> Self {
+        Self::new(text, false)
+    }
+}
+
+impl Deref for SagaProblem {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.text
+    }
+}
+
+impl fmt::Display for SagaProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.text, f)
+    }
+}
+
+impl fmt::Debug for SagaProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.text, f)
     }
 }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     background::Backoff,
     codec::from_json_value,
-    error::{HandlerError, SagaError, codes},
+    error::{HandlerError, SagaError, SagaProblem, codes},
     saga::format::{Receipt, SagaInfo, decode},
     store::kinds::SAGA_RECEIPT,
 };
@@ -111,7 +111,7 @@ impl SagaClient {
             let item = self.store.item(SAGA_RECEIPT, &receipt.to_string()).await?;
             match item.map(|item| decode(saga_id, &item.data)).transpose()? {
                 Some(Receipt::Answered(Err(error))) if error.code() == Receipt::KEPT => {
-                    return Err(SagaError::Stuck(error.message().to_owned()));
+                    return Err(SagaError::Stuck(error.message().to_owned().into()));
                 }
                 Some(Receipt::Answered(outcome)) => {
                     return decoded(saga_id, &outcome.map_err(SagaError::Refused)?);
@@ -132,7 +132,7 @@ impl SagaClient {
             if delay == MAX_REPLY_DELAY
                 && let Some(info) = self.status(saga_id).await?.filter(SagaInfo::needs_help)
             {
-                return Err(SagaError::Stuck(info.problem.unwrap_or_default()));
+                return Err(stuck(info));
             }
             tokio::select! {
                 biased;
@@ -148,8 +148,13 @@ pub(crate) fn result_of<T: DeserializeOwned>(info: SagaInfo) -> Result<T, SagaEr
     match info.result {
         Some(Ok(result)) => decoded(&info.id, &result),
         Some(Err(error)) => Err(SagaError::Failed(error)),
-        None => Err(SagaError::Stuck(info.problem.unwrap_or_default())),
+        None => Err(stuck(info)),
     }
+}
+
+fn stuck(info: SagaInfo) -> SagaError {
+    let is_held = info.is_stuck_by_hold();
+    SagaError::Stuck(SagaProblem::new(info.problem.unwrap_or_default(), is_held))
 }
 
 fn decoded<T: DeserializeOwned>(saga_id: &str, value: &Value) -> Result<T, SagaError> {

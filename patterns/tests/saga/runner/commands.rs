@@ -117,6 +117,7 @@ async fn values_that_could_not_be_decoded_are_rejected() {
 async fn stuck(world: &World, sagas: &RunningSagas) -> String {
     let error = sagas.run::<String>("take_order", "7", &7).await.unwrap_err();
     let SagaError::Stuck(problem) = error else { panic!("{error}") };
+    let problem = problem.to_string();
     let info = sagas.status("7").await.unwrap().unwrap();
     assert_eq!((info.status, info.problem.as_ref()), (SagaStatus::Stuck, Some(&problem)));
     let sagas = sagas.list(Some(SagaStatus::Stuck), "", 10).await.unwrap();

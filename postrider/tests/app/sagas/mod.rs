@@ -99,7 +99,7 @@ async fn in_time<T>(future: impl Future<Output = T>) -> T {
 
 fn problem(result: Result<impl Debug, SagaError>) -> String {
     match result {
-        Err(SagaError::Stuck(problem)) => problem,
+        Err(SagaError::Stuck(problem)) => problem.to_string(),
         other => panic!("the saga is not stuck: {other:?}"),
     }
 }
