@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, ErrorKind, Escaped};
+use postrider_core::{Error, Escaped};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Aggregate, Entity, Repository};
+use super::{Aggregate, Entity, Repository, repository::LoadError};
 use crate::{
     background::Conflicts,
     consumer::Context,
@@ -76,9 +76,16 @@ impl<A: Aggregate> Repository<A> {
         let mut conflicts = Conflicts::new();
         let mut last_version = None;
         loop {
-            let entity = match self.load(&id).await {
+            let entity = match self.try_load(&id).await {
                 Ok(entity) => entity,
-                Err(error) => return Err(self.refusal(command_type, context, &id, error).await?),
+                Err(LoadError::Undecodable(error)) => {
+                    let refusal = refusal(command_type, &error);
+                    return Err(match self.wait_in_line(context, &id).await? {
+                        Some(wait) => refusal.postponed_by(wait),
+                        None => refusal,
+                    });
+                }
+                Err(LoadError::Store(error)) => return Err(error.into()),
             };
             // Another writer has made progress. Any other conflict may be permanent.
             if last_version.replace(entity.version()) != Some(entity.version()) {
@@ -95,26 +102,15 @@ impl<A: Aggregate> Repository<A> {
         }
     }
 
-    /// Leaves the command to another release if this one cannot decode an event.
-    async fn refusal(
-        &self,
-        command_type: &str,
-        context: &Context,
-        id: &str,
-        error: Error,
-    ) -> Result<HandlerError, Error> {
-        if error.kind() != ErrorKind::Invalid || error.operation() != "load" {
-            return Err(error);
-        }
-        tracing::warn!(command_type, error = %Escaped(&error), "command not handled, because its entity cannot be loaded");
-        let refusal = HandlerError::unreadable_entity(command_type, &error);
+    /// Returns how long a refused command waits for another release. `None` unless it holds up a line.
+    async fn wait_in_line(&self, context: &Context, id: &str) -> Result<Option<Duration>, Error> {
         let message = context.message();
         // As a dead letter, it would let the later commands of its line pass. A redriven one has left its line, which would
         // not report its wait.
         if message.headers.get(headers::LINE).is_none()
             || message.headers.get(headers::REDRIVES).is_some()
         {
-            return Ok(refusal);
+            return Ok(None);
         }
         let newest =
             self.store.events(&EventQuery::stream(A::stream(id), 1).newest_first()).await?.pop();
@@ -122,8 +118,14 @@ impl<A: Aggregate> Repository<A> {
         let standstill = since
             .and_then(|since| (context.env().timestamp() - since).to_std().ok())
             .unwrap_or_default();
-        Ok(refusal.postponed_by((standstill / WAIT_DIVISOR).clamp(MIN_WAIT, MAX_WAIT)))
+        Ok(Some((standstill / WAIT_DIVISOR).clamp(MIN_WAIT, MAX_WAIT)))
     }
+}
+
+/// Leaves a command to another release, because this one cannot decode an event.
+fn refusal(command_type: &str, error: &Error) -> HandlerError {
+    tracing::warn!(command_type, error = %Escaped(error), "command not handled, because its entity cannot be loaded");
+    HandlerError::unreadable_entity(command_type, error)
 }
 
 async fn while_wanted<F: Future>(context: &Context, waiting: F) -> Result<F::Output, HandlerError> {

@@ -16,12 +16,32 @@ use crate::{
     consumer::{Context, without_slot},
     error::HandlerError,
     pubsub::EventBus,
-    store::{Changes, EventQuery, EventRecord, Store, kinds::SNAPSHOT},
+    store::{Changes, EventQuery, EventRecord, Store, StoredEvent, kinds::SNAPSHOT},
     version::Tolerance,
 };
 
 /// The number of events that are read at once.
 pub(super) const PAGE: usize = 1_000;
+
+/// Why an entity was not loaded.
+pub(super) enum LoadError {
+    /// This release cannot decode one of its events. Another one may.
+    Undecodable(Error),
+    Store(Error),
+}
+
+impl LoadError {
+    const fn error(&self) -> &Error {
+        let (Self::Undecodable(error) | Self::Store(error)) = self;
+        error
+    }
+
+    // With a second `From` for `Error`, the compiler could no longer infer the error of some async blocks, also those of users.
+    fn into_error(self) -> Error {
+        let (Self::Undecodable(error) | Self::Store(error)) = self;
+        error
+    }
+}
 
 /// Loads and saves the entities of one type. Clones are cheap.
 ///
@@ -136,43 +156,54 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// If the store is unavailable, or an event cannot be decoded.
     pub async fn load(&self, id: &str) -> Result<Entity<A>> {
-        let Some(decode) = self.decode_snapshot else { return self.load_at(id, u64::MAX).await };
-        let Some(item) = self.store.item(SNAPSHOT, &A::stream(id)).await? else {
-            return self.load_at(id, u64::MAX).await;
-        };
+        self.try_load(id).await.map_err(LoadError::into_error)
+    }
+
+    /// As [`load`](Self::load), with the cause of a failure.
+    pub(super) async fn try_load(&self, id: &str) -> Result<Entity<A>, LoadError> {
+        let replay_all = || self.replay(self.blank(id), u64::MAX);
+        let Some(decode) = self.decode_snapshot else { return replay_all().await };
+        let item = self.store.item(SNAPSHOT, &A::stream(id)).await.map_err(LoadError::Store)?;
+        let Some(item) = item else { return replay_all().await };
         let mut snapshot = decode(&item.data);
         if let Some(own) = snapshot.take_if(|snapshot| !snapshot.has_other_type)
             && let Some(entity) = self.load_from(id, own).await?
         {
             return Ok(entity);
         }
-        match (self.load_at(id, u64::MAX).await, snapshot) {
+        match (replay_all().await, snapshot) {
             (Ok(mut entity), _) => {
                 entity.has_outdated_snapshot = true;
                 Ok(entity)
             }
             // A program may rely on the snapshot to pass events that it cannot decode.
-            (Err(error), Some(other)) if error.kind() == ErrorKind::Invalid => {
-                let Some(mut entity) = self.load_from(id, other).await? else { return Err(error) };
-                tracing::warn!(error = %Escaped(&error), "events not replayed; using a snapshot of another type");
+            (Err(failure), Some(other)) if failure.error().kind() == ErrorKind::Invalid => {
+                let Some(mut entity) = self.load_from(id, other).await? else {
+                    return Err(failure);
+                };
+                tracing::warn!(error = %Escaped(failure.error()), "events not replayed; using a snapshot of another type");
                 entity.is_guessed = true;
                 Ok(entity)
             }
-            (Err(error), _) => Err(error),
+            (Err(failure), _) => Err(failure),
         }
     }
 
     /// Returns `None` if the snapshot does not belong to the stored events.
-    async fn load_from(&self, id: &str, snapshot: Snapshot<A>) -> Result<Option<Entity<A>>> {
+    async fn load_from(
+        &self,
+        id: &str,
+        snapshot: Snapshot<A>,
+    ) -> Result<Option<Entity<A>>, LoadError> {
         let stream = A::stream(id);
         let query = EventQuery::stream(stream, PAGE).with_after(snapshot.version.saturating_sub(1));
-        let events = self.store.events(&query).await?;
+        let events = self.store.events(&query).await.map_err(LoadError::Store)?;
         if !events.first().is_some_and(|event| snapshot.follows(event)) {
             return Ok(None);
         }
         let mut entity =
             Entity::restore(id.to_owned(), snapshot.state, snapshot.version, self.env.clone());
-        events[1..].iter().try_for_each(|event| entity.replay_record(event, &self.tolerance))?;
+        self.apply(&mut entity, &events[1..])?;
         if events.len() == PAGE {
             entity = self.replay(entity, u64::MAX).await?;
         }
@@ -188,19 +219,27 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// As [`load`](Self::load).
     pub async fn load_at(&self, id: &str, version: u64) -> Result<Entity<A>> {
-        let entity = Entity::restore(id.to_owned(), A::default(), 0, self.env.clone());
-        self.replay(entity, version).await
+        self.replay(self.blank(id), version).await.map_err(LoadError::into_error)
+    }
+
+    fn blank(&self, id: &str) -> Entity<A> {
+        Entity::restore(id.to_owned(), A::default(), 0, self.env.clone())
+    }
+
+    fn apply(&self, entity: &mut Entity<A>, events: &[StoredEvent]) -> Result<(), LoadError> {
+        let replay = |event| entity.replay_record(event, &self.tolerance);
+        events.iter().try_for_each(replay).map_err(LoadError::Undecodable)
     }
 
     /// Applies the stored events up to a version.
-    async fn replay(&self, mut entity: Entity<A>, last: u64) -> Result<Entity<A>> {
+    async fn replay(&self, mut entity: Entity<A>, last: u64) -> Result<Entity<A>, LoadError> {
         let stream = A::stream(entity.id());
         while entity.version() < last {
             let max = usize::try_from(last - entity.version()).unwrap_or(PAGE).min(PAGE);
             let query = EventQuery::stream(&*stream, max).with_after(entity.version());
-            let events = self.store.events(&query).await?;
+            let events = self.store.events(&query).await.map_err(LoadError::Store)?;
             let is_end = events.len() < max;
-            events.iter().try_for_each(|event| entity.replay_record(event, &self.tolerance))?;
+            self.apply(&mut entity, &events)?;
             if is_end {
                 break;
             }
