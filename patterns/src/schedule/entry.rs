@@ -32,8 +32,12 @@ const OVERLAP_INTERVAL: Duration = Duration::from_secs(1);
 /// The ticks of one turn, so that a long catch-up does not delay other schedules.
 const MAX_TICKS: usize = 100;
 
-/// The operation of errors whose message says it all.
-const RUN: &str = "run schedule";
+/// Why a tick was not committed.
+enum TickFailure {
+    /// The function of the schedule has panicked, with this message.
+    Panicked(String),
+    Failed(Error),
+}
 
 /// What the schedules of an instance share.
 pub(super) struct Shared {
@@ -285,42 +289,47 @@ impl Entry {
         if !is_manual {
             passed.overtaken_runs.clear();
         }
-        let committed =
-            async { self.commit(shared, &mut passed, self.changes(clients, tick).await?).await };
-        let Err(error) = committed.await else {
+        let committed = async {
+            let changes = self.changes(clients, tick).await?;
+            self.commit(shared, &mut passed, changes).await.map_err(TickFailure::Failed)
+        };
+        let Err(failure) = committed.await else {
             *record = passed;
             counters.add(Count::Received);
             counters.add(Count::Acked);
             tracing::debug!(schedule = tick.schedule, %time, %id, "tick committed");
             return Ok(true);
         };
-        if error.is_retryable() {
-            return Err(error);
-        }
+        let (problem, is_conflict) = match failure {
+            TickFailure::Failed(error) if error.is_retryable() => return Err(error),
+            TickFailure::Failed(error) => (brief(&error), error.kind() == ErrorKind::Conflict),
+            TickFailure::Panicked(message) => {
+                (brief(format!("its function panicked: {message}")), false)
+            }
+        };
         let stored = clients.store.item(record.kind(), &self.key(shared)).await?;
         if stored.is_none_or(|item| item.version != record.version) {
             return Err(Error::new(ErrorKind::Conflict, "commit", "another instance was faster"));
         }
         // A clock that was ahead has committed this task or saga already.
-        if error.kind() == ErrorKind::Conflict && record.ahead >= Some(time) {
+        if is_conflict && record.ahead >= Some(time) {
             self.commit(shared, &mut passed, Changes::new()).await?;
             *record = passed;
             return Ok(true);
         }
         counters.add(Count::Received);
         counters.add(Count::Retried);
-        let problem = if error.operation() == RUN { brief(error.message()) } else { brief(&error) };
         counters.last_failure.set(env.timestamp(), &problem);
         record.failure = Some(problem);
         self.commit(shared, record, Changes::new()).await.map(|()| false)
     }
 
-    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes> {
+    async fn changes(&self, clients: &Clients, tick: &Tick) -> Result<Changes, TickFailure> {
         let changes = AssertUnwindSafe(self.schedule.action.changes(clients, tick));
-        changes.catch_unwind().await.unwrap_or_else(|payload| {
-            let reason = format!("its function panicked: {}", panic_message(&*payload));
-            Err(Error::new(ErrorKind::Internal, RUN, reason))
-        })
+        match changes.catch_unwind().await {
+            Ok(changes) => changes.map_err(TickFailure::Failed),
+            Err(payload) => Err(TickFailure::Panicked(panic_message(&*payload).to_owned())),
+        }
     }
 
     async fn commit(&self, shared: &Shared, record: &mut Record, run: Changes) -> Result<()> {
