@@ -47,7 +47,24 @@ const MAX_READ_ONLY_AGE: Duration = Duration::from_secs(5);
 /// After a refused login, calls fail at once for this time. Otherwise each would try to log in, and ask the callback.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
-const EXPIRED_USER: &str = "the user has lost its rights, and there is a new one";
+/// Why a statement on a connection of the pool has failed.
+enum RunFailure {
+    /// A new connection has another user, and may succeed.
+    ExpiredUser,
+    Other(Failure),
+}
+
+impl RunFailure {
+    fn into_failure(self) -> Failure {
+        match self {
+            Self::ExpiredUser => {
+                let reason = "the user has lost its rights, and there is a new one";
+                Failure::NotSent(ErrorKind::Unavailable, reason.to_owned())
+            }
+            Self::Other(failure) => failure,
+        }
+    }
+}
 
 pub(crate) struct Database {
     hosts: Hosts,
@@ -126,12 +143,8 @@ impl Database {
             });
             match running.await {
                 // Other statements can return connections of that user to the pool.
-                Err(Failure::NotSent(_, reason))
-                    if reason == EXPIRED_USER && repeats < MAX_CONNECTIONS =>
-                {
-                    repeats += 1;
-                }
-                result => return result,
+                Err(RunFailure::ExpiredUser) if repeats < MAX_CONNECTIONS => repeats += 1,
+                result => return result.map_err(RunFailure::into_failure),
             }
         }
     }
@@ -199,7 +212,7 @@ impl Database {
     pub(crate) async fn vacuum_outbox(&self) {
         let sql = self.schema.rewrite("vacuum (truncate off) postrider.outbox");
         let vacuum = self.run(async |connection| Ok(connection.client.batch_execute(&sql).await?));
-        if let Err(failure) = vacuum.await {
+        if let Err(failure) = vacuum.await.map_err(RunFailure::into_failure) {
             tracing::warn!(error = %Escaped(&failure.explain("vacuum")), "cannot vacuum the outbox");
         }
     }
@@ -240,12 +253,12 @@ impl Database {
     async fn run<T>(
         &self,
         statement: impl AsyncFnOnce(&Connection) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let _permit = acquire(&self.permits).await?;
+    ) -> Result<T, RunFailure> {
+        let _permit = acquire(&self.permits).await.map_err(RunFailure::Other)?;
         let connection = match self.take_idle() {
             Some(connection) => connection,
             // Boxed, because the future of each statement would be as large as this rare one.
-            None => Box::pin(self.connect()).await?,
+            None => Box::pin(self.connect()).await.map_err(RunFailure::Other)?,
         };
         let server = connection.server;
         let mut lent = Lent { database: self, connection: None };
@@ -265,7 +278,7 @@ impl Database {
         {
             lent.connection = None;
             self.state().idle.clear();
-            return Err(Failure::NotSent(ErrorKind::Unavailable, EXPIRED_USER.to_owned()));
+            return Err(RunFailure::ExpiredUser);
         }
         match &result {
             Err(failure) if failure.is_rejection(&SqlState::READ_ONLY_SQL_TRANSACTION) => {
@@ -276,7 +289,7 @@ impl Database {
             Err(Failure::Lost(_)) => lent.connection = None,
             _ => {}
         }
-        result
+        result.map_err(RunFailure::Other)
     }
 
     /// Returns when another server accepts writes. A server that has lost its power or its network closes no connections.

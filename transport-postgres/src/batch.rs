@@ -62,7 +62,10 @@ pub(crate) async fn send(
     deadline: Instant,
 ) -> Vec<Verdict> {
     let result = execute(session, batch, deadline).await;
-    let is_refused = matches!(result, Err(Failure::Rejected(..) | Failure::NotSent(..)));
+    let is_refused = matches!(
+        result,
+        Err(Failure::Rejected(..) | Failure::Unreachable(_) | Failure::NotSent(..))
+    );
     let mut all = verdicts(session, result, batch.len());
     if is_refused {
         // A locked or missing table of the store must not stop the other messages.
@@ -140,7 +143,11 @@ fn verdicts(session: &Session, result: Result<Vec<Row>, Failure>, count: usize) 
     let rows = match result {
         Ok(rows) => rows,
         Err(Failure::Lost(cause)) => return vec![Verdict::Unknown(cause.into()); count],
-        Err(Failure::Rejected(_, reason) | Failure::NotSent(_, reason)) => {
+        Err(
+            Failure::Rejected(_, reason)
+            | Failure::Unreachable(reason)
+            | Failure::NotSent(_, reason),
+        ) => {
             return vec![Verdict::Rejected(reason.into()); count];
         }
     };

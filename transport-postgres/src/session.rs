@@ -287,7 +287,10 @@ impl Session {
             Failure::Rejected(code, reason) if !ends_session(&code) => {
                 Failure::Rejected(code, reason)
             }
-            Failure::Rejected(_, cause) | Failure::NotSent(_, cause) | Failure::Lost(cause) => {
+            Failure::Rejected(_, cause)
+            | Failure::Unreachable(cause)
+            | Failure::NotSent(_, cause)
+            | Failure::Lost(cause) => {
                 self.lose(&cause);
                 Failure::Lost(self.cause().to_owned())
             }

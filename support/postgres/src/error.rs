@@ -3,12 +3,12 @@ use std::error;
 use postrider_core::{Error, ErrorKind};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
-const CANNOT_CONNECT: &str = "cannot connect to PostgreSQL";
-
 /// The reason why a statement has failed.
 #[derive(Debug, Clone)]
 pub enum Failure {
-    /// The statement was not sent.
+    /// The statement was not sent, because no suitable server has answered.
+    Unreachable(String),
+    /// The statement was not sent for another reason.
     NotSent(ErrorKind, String),
     /// The server has rejected the statement, so that nothing was changed.
     Rejected(SqlState, String),
@@ -18,12 +18,12 @@ pub enum Failure {
 
 impl Failure {
     pub(crate) fn cannot_connect(cause: &str) -> Self {
-        Self::NotSent(ErrorKind::Unavailable, format!("{CANNOT_CONNECT}: {cause}"))
+        Self::Unreachable(format!("cannot connect to PostgreSQL: {cause}"))
     }
 
     /// Whether a server has given the reason, such as its limit on connections.
-    pub(crate) fn is_from_server(&self) -> bool {
-        !matches!(self, Self::NotSent(_, reason) if reason.starts_with(CANNOT_CONNECT))
+    pub(crate) const fn is_from_server(&self) -> bool {
+        !matches!(self, Self::Unreachable(_))
     }
 
     /// Converts an error of a login, or of another step before the statement.
@@ -72,7 +72,7 @@ impl Failure {
                 (ErrorKind::Unknown, reason)
             }
             // Other operations can be repeated. Items that were claimed in vain are due again after their lease.
-            Self::Lost(reason) => (ErrorKind::Unavailable, reason),
+            Self::Lost(reason) | Self::Unreachable(reason) => (ErrorKind::Unavailable, reason),
         };
         Error::new(kind, operation, reason.clone()).with_outage_mark(self.is_outage())
     }

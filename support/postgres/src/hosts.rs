@@ -153,7 +153,7 @@ impl Hosts {
             result = self.connect_with(&secrets, limit).await;
         }
         if let Some(error) = unusable {
-            if let Err(Failure::NotSent(_, reason)) = &mut result {
+            if let Err(Failure::Unreachable(reason) | Failure::NotSent(_, reason)) = &mut result {
                 reason.push_str(&format!(
                     ". It has used the earlier certificates; {}",
                     error.message()
@@ -294,7 +294,7 @@ impl Hosts {
 }
 
 fn is_permanent(failure: &Failure) -> bool {
-    !matches!(failure, Failure::NotSent(ErrorKind::Unavailable, _))
+    !matches!(failure, Failure::Unreachable(_) | Failure::NotSent(ErrorKind::Unavailable, _))
 }
 
 /// Starts each attempt when the one before has ended or has had its head start. Returns the results up to the first wanted one.
