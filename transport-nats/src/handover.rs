@@ -14,6 +14,7 @@ use crate::{
     client::Client,
     link::{Answer, Link, Notice, Socket, unavailable},
     names::LEASES,
+    reports::{Obstacle, ObstacleKind},
     session::Session,
 };
 
@@ -24,13 +25,9 @@ const SPREAD: Duration = Duration::from_millis(100);
 
 const PATIENCE: Duration = Duration::from_secs(2);
 
-const FAILURE: &str = "cannot replace the connection before it ends";
-
-const EXPIRY: &str = "the credentials expire at";
-
 pub(crate) async fn watch(client: Arc<Client>, session: Arc<Session>) -> Result<()> {
     let (link, reports) = (&session.link, &session.reports);
-    let is_outdated = |it: &str| it.starts_with(FAILURE) || it.starts_with(EXPIRY);
+    let is_outdated = |it: &Obstacle| it.kind == ObstacleKind::Handover;
     reports.withdraw_obstacles(is_outdated);
     loop {
         sleep(INTERVAL).await;
@@ -44,7 +41,8 @@ pub(crate) async fn watch(client: Arc<Client>, session: Arc<Session>) -> Result<
         } else if !link.url.credentials().is_ok_and(|it| it != main.credentials) {
             let now = link.clock.after(Duration::ZERO);
             if let Some(end) = main.credentials.as_ref().and_then(|it| it.near_end(now)) {
-                reports.add_obstacle(format!("{EXPIRY} {end}; renew the file of `creds`"));
+                let cause = format!("the credentials expire at {end}; renew the file of `creds`");
+                reports.add_obstacle(ObstacleKind::Handover.because(cause));
             }
             continue;
         }
@@ -62,7 +60,9 @@ pub(crate) async fn watch(client: Arc<Client>, session: Arc<Session>) -> Result<
                 link.end_switch();
             }
             Err(error) => {
-                reports.suspect_obstacle(format!("{FAILURE}: {}", error.message()), 5 * PATIENCE);
+                let cause =
+                    format!("cannot replace the connection before it ends: {}", error.message());
+                reports.suspect_obstacle(ObstacleKind::Handover.because(cause), 5 * PATIENCE);
             }
         }
     }

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     lease::MARGIN,
     link::{count, unavailable},
+    reports::ObstacleKind,
     revival::{ELECTION, restore_replicas},
     session::Session,
     streams::{
@@ -166,7 +167,7 @@ pub(crate) async fn inspect(session: &Session, weak: &mut Vec<String>) -> Result
         check_stream(session, &stream, &info, &shared_config(&session.link.names, purpose), weak);
         let leaderless = format!("the stream {stream} has no leader; start all its servers");
         if is_current(&info) {
-            session.reports.withdraw_obstacles(|it| it == leaderless);
+            session.reports.withdraw_obstacles(|obstacle| obstacle.cause == leaderless);
         } else {
             session.reports.suspect_obstacle(leaderless, ELECTION);
         }
@@ -188,11 +189,11 @@ pub(crate) async fn inspect(session: &Session, weak: &mut Vec<String>) -> Result
     }
     let unlisted = unlisted_stream(session).await?.map(|it| format!("the stream {it} {UNLISTED}"));
     // The advice must not outlast its cause, because the stream is then in use again.
-    session
-        .reports
-        .withdraw_obstacles(|it| it.ends_with(UNLISTED) && Some(it) != unlisted.as_deref());
+    session.reports.withdraw_obstacles(|obstacle| {
+        obstacle.kind == ObstacleKind::UnlistedStream && Some(&obstacle.cause) != unlisted.as_ref()
+    });
     let Some(cause) = unlisted else { return Ok(!session.catalog.lacks_bindings.load(Relaxed)) };
-    session.reports.add_obstacle(cause);
+    session.reports.add_obstacle(ObstacleKind::UnlistedStream.because(cause));
     Ok(false)
 }
 
@@ -216,7 +217,7 @@ pub(crate) async fn watch_missed_events(session: Arc<Session>) -> Result<()> {
                 session.reports.add_obstacle(cause);
                 missed.insert(stream, known);
             } else {
-                session.reports.withdraw_obstacles(|it| it == cause);
+                session.reports.withdraw_obstacles(|obstacle| obstacle.cause == cause);
             }
         }
     }

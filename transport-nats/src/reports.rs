@@ -16,14 +16,42 @@ const MAX_SUSPICION_GAP: Duration = Duration::from_secs(60);
 
 const MAX_OBSTACLES: usize = 8;
 
+/// Why work waits.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Obstacle {
+    pub(crate) cause: String,
+    pub(crate) kind: ObstacleKind,
+}
+
+/// Groups the obstacles that are withdrawn together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ObstacleKind {
+    /// A new connection ends it.
+    Handover,
+    UnlistedStream,
+    Other,
+}
+
+impl ObstacleKind {
+    pub(crate) const fn because(self, cause: String) -> Obstacle {
+        Obstacle { cause, kind: self }
+    }
+}
+
+impl From<String> for Obstacle {
+    fn from(cause: String) -> Self {
+        ObstacleKind::Other.because(cause)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Reports {
     pub(crate) events: EventSender,
     env: Env,
     /// With the end of their report.
-    obstacles: Mutex<BTreeMap<String, Instant>>,
+    obstacles: Mutex<BTreeMap<Obstacle, Instant>>,
     /// The causes that may end by themselves, with the times at which they were first and last seen.
-    suspicions: Mutex<BTreeMap<String, (Instant, Instant)>>,
+    suspicions: Mutex<BTreeMap<Obstacle, (Instant, Instant)>>,
 }
 
 impl Reports {
@@ -33,33 +61,35 @@ impl Reports {
     }
 
     /// Reports why work waits. Repeat it while that lasts.
-    pub(crate) fn add_obstacle(&self, cause: String) {
+    pub(crate) fn add_obstacle(&self, obstacle: impl Into<Obstacle>) {
+        let obstacle: Obstacle = obstacle.into();
         let (now, mut obstacles) = (self.env.now(), lock(&self.obstacles));
         obstacles.retain(|_, end| now < *end);
-        if !obstacles.contains_key(&cause) {
+        if !obstacles.contains_key(&obstacle) {
             if obstacles.len() == MAX_OBSTACLES {
                 return;
             }
-            tracing::warn!(cause = %Escaped(&cause), "work waits in NATS");
+            tracing::warn!(cause = %Escaped(&obstacle.cause), "work waits in NATS");
         }
-        obstacles.insert(cause, now + REPORT_TIME);
+        obstacles.insert(obstacle, now + REPORT_TIME);
     }
 
     /// As [`add_obstacle`](Self::add_obstacle), once the cause has been repeated for `patience`.
-    pub(crate) fn suspect_obstacle(&self, cause: String, patience: Duration) {
+    pub(crate) fn suspect_obstacle(&self, obstacle: impl Into<Obstacle>, patience: Duration) {
+        let obstacle: Obstacle = obstacle.into();
         let (now, mut suspicions) = (self.env.now(), lock(&self.suspicions));
         suspicions.retain(|_, (_, last)| now < *last + MAX_SUSPICION_GAP);
-        let (first, last) = suspicions.entry(cause.clone()).or_insert((now, now));
+        let (first, last) = suspicions.entry(obstacle.clone()).or_insert((now, now));
         *last = now;
         if now >= *first + patience {
-            self.add_obstacle(cause);
+            self.add_obstacle(obstacle);
         }
     }
 
     /// Ends the reports that are known to be outdated.
-    pub(crate) fn withdraw_obstacles(&self, is_outdated: impl Fn(&str) -> bool) {
-        lock(&self.suspicions).retain(|cause, _| !is_outdated(cause));
-        lock(&self.obstacles).retain(|cause, _| !is_outdated(cause));
+    pub(crate) fn withdraw_obstacles(&self, is_outdated: impl Fn(&Obstacle) -> bool) {
+        lock(&self.suspicions).retain(|obstacle, _| !is_outdated(obstacle));
+        lock(&self.obstacles).retain(|obstacle, _| !is_outdated(obstacle));
     }
 
     /// Whether a cause must be looked at again soon.
@@ -70,8 +100,8 @@ impl Reports {
 
     pub(crate) fn obstacle(&self) -> Option<String> {
         let (now, obstacles) = (self.env.now(), lock(&self.obstacles));
-        let causes: Vec<_> =
-            obstacles.iter().filter(|(_, end)| now < **end).map(|(cause, _)| &**cause).collect();
+        let current = obstacles.iter().filter(|(_, end)| now < **end);
+        let causes: Vec<_> = current.map(|(obstacle, _)| obstacle.cause.as_str()).collect();
         (!causes.is_empty()).then(|| causes.join("; "))
     }
 }
