@@ -336,8 +336,7 @@ async fn supervise<F: Future<Output = ()>>(
     loop {
         let process = Process::connect(&world, &host).await;
         let link = Arc::clone(&process.link);
-        let release = if process.is_new_release { " as the new release" } else { "" };
-        world.timeline.note(&host.name, format!("starts{release}"));
+        world.timeline.note_start(&host.name, process.is_new_release);
         let overdue = async {
             link.stop.cancelled().await;
             sleep(GRACE_PERIOD).await;

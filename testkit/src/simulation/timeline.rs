@@ -52,6 +52,10 @@ struct Entry {
 enum What {
     Fault(String),
     Note(String),
+    /// That of a process.
+    Start {
+        is_new_release: bool,
+    },
     Log(String),
     Message(Step, Arc<Envelope>),
     Commit(Box<Changes>),
@@ -109,6 +113,10 @@ impl Timeline {
         self.push(who, What::Note(text));
     }
 
+    pub(super) fn note_start(&self, who: &str, is_new_release: bool) {
+        self.push(who, What::Start { is_new_release });
+    }
+
     pub(super) fn log(&self, text: String) {
         self.push("", What::Log(text));
     }
@@ -160,7 +168,9 @@ impl Timeline {
                 }
                 What::Commit(changes) => describe_commit(changes, true),
                 What::Message(step, _) => format!("{step:?}"),
-                What::Fault(_) | What::Note(_) | What::Transaction => String::new(),
+                What::Fault(_) | What::Note(_) | What::Start { .. } | What::Transaction => {
+                    String::new()
+                }
             };
             Some(format!("{at:?} {who} {summary} {:x}", hasher.hash_one(format!("{what:?}"))))
         };
@@ -203,6 +213,8 @@ impl Timeline {
                 What::Fault(text) => format!("{text}   <- fault"),
                 What::Log(_) if !is_whole && !is_related(at) => continue,
                 What::Note(text) | What::Log(text) => text.clone(),
+                What::Start { is_new_release: true } => "starts as the new release".to_owned(),
+                What::Start { is_new_release: false } => "starts".to_owned(),
                 What::Message(step, envelope) => {
                     let (id, next) = (id_of(envelope), numbers.len() + 1);
                     if !is_whole && !shown.contains(id) {
@@ -221,7 +233,10 @@ impl Timeline {
                 What::Commit(_) | What::Transaction | What::Call(..) => continue,
             };
             let count = repeats.entry((who, text.clone())).or_insert(0);
-            let is_essential = matches!(what, What::Fault(_) | What::Note(_) | What::Transaction);
+            let is_essential = matches!(
+                what,
+                What::Fault(_) | What::Note(_) | What::Start { .. } | What::Transaction
+            );
             *count += usize::from(!is_whole && !is_essential);
             if *count <= MAX_REPEATS {
                 let more = if *count == MAX_REPEATS { " (not shown again)" } else { "" };
@@ -300,7 +315,7 @@ impl<'a> Sagas<'a> {
 
     /// Returns the turns of an entry, with the IDs of their sagas.
     fn follow(&mut self, entry: &'a Entry) -> Vec<(&'a str, Turn<'a>)> {
-        if matches!(&entry.what, What::Note(text) if text.starts_with("starts")) {
+        if matches!(entry.what, What::Start { .. }) {
             // The new process has none of the earlier one's.
             self.owners.retain(|_, owner| *owner != entry.who);
         }
