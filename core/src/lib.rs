@@ -58,6 +58,7 @@ mod headers;
 pub mod matching;
 mod message;
 mod name;
+pub mod options;
 mod original_address;
 mod publisher;
 #[doc(hidden)]

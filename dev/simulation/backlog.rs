@@ -60,7 +60,11 @@ struct Rationed;
 
 const CHORE: Chore = Chore { fails: false };
 
-async fn nap(saga: Saga, days: u32) -> Result<(), HandlerError> {
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("nap")]
+struct Nap(u32);
+
+async fn nap(saga: Saga, Nap(days): Nap) -> Result<(), HandlerError> {
     saga.sleep(days * DAY).await;
     Ok(())
 }
@@ -94,7 +98,7 @@ impl Shop {
             )
             .task(async |Rationed| Ok::<_, HandlerError>(()))
             .worker("rationed", |it| it.limit(Limit::per(1, 30 * DAY)))
-            .saga("nap", nap)
+            .saga_fn(nap)
             .run_time_schedules()
     }
 
@@ -150,8 +154,8 @@ async fn rows_beside(copies: usize) -> [usize; 4] {
     let delayed = post.submit_with(&CHORE, stored().with_delay(DAY)).await.unwrap();
     post.submit(&Rationed).await.unwrap();
     let parked = post.submit_with(&Rationed, stored()).await.unwrap();
-    post.start_saga("nap", "sleeper", &1).await.unwrap();
-    post.start_saga("nap", "finished", &0).await.unwrap();
+    post.saga("sleeper").start(&Nap(1)).await.unwrap();
+    post.saga("finished").start(&Nap(0)).await.unwrap();
     post.set_schedule(Schedule::every("yearly", 365 * DAY), &CHORE).await.unwrap();
     sleep(SECOND).await;
     shop.multiply("postrider.parked_task", None, copies).await;
@@ -299,7 +303,7 @@ async fn lists_begin_with_the_newest_and_show_everything_once() {
         let id = post.submit_with(&Chore { fails: number % 3 == 0 }, options).await.unwrap();
         tasks.insert(0, (*id).clone());
         sagas.insert(0, format!("saga {}", number * 5 % 12));
-        post.start_saga("nap", &sagas[0], &(number % 2)).await.unwrap();
+        post.saga(&*sagas[0]).start(&Nap(number % 2)).await.unwrap();
         sleep(2 * SECOND).await;
     }
     let newest = TaskQuery::default().with_newest_first();

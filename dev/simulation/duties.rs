@@ -63,7 +63,11 @@ async fn family(saga: Saga, Family { is_parent }: Family) -> Result<(), HandlerE
     if is_parent { saga.child(&Family { is_parent: false }).await } else { Ok(()) }
 }
 
-async fn nap(saga: Saga, (): ()) -> Result<(), HandlerError> {
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("nap")]
+struct Nap;
+
+async fn nap(saga: Saga, _: Nap) -> Result<(), HandlerError> {
     saga.sleep(60 * MINUTE).await;
     Ok(())
 }
@@ -89,7 +93,7 @@ impl Shop {
             .worker("chore", |it| it.limit(Limit::at_once(2)))
             .method(async |Ping| Ok::<_, HandlerError>(()))
             .saga_fn(family)
-            .saga("nap", nap)
+            .saga_fn(nap)
             .schedule(Schedule::every("daily", 24 * 60 * MINUTE).submit(|_| Chore))
             .run_time_schedules();
         let shop = Self { service: service.start().await.unwrap(), store, post };
@@ -164,7 +168,7 @@ async fn an_unreadable_item_is_named_and_holds_up_no_other() {
 #[tokio::test(start_paused = true)]
 async fn an_idle_service_makes_few_calls() {
     let shop = Shop::start().await;
-    shop.post.start_saga("nap", "sleeper", &()).await.unwrap();
+    shop.post.saga("sleeper").start(&Nap).await.unwrap();
     let later = SubmitOptions::default().stored().with_delay(60 * MINUTE);
     shop.post.submit_with(&Chore, later).await.unwrap();
     sleep(MINUTE).await;

@@ -11,6 +11,7 @@ use crate::{
     history::{Answer, History, OnDrop, Role, Submission},
     messages::{Booked, Bulk, Chore, Job, JobV2, Moved, MovedV2, Numbered, Step},
     plan::{Feature, Item, Kind, SECOND},
+    shop::Order,
 };
 
 /// The kind of the items that are committed with a message of the outbox. Their keys are the numbers of the plan.
@@ -101,8 +102,8 @@ impl Sender<'_> {
             Kind::Call => Ok(self.call(item).await),
             Kind::Saga => {
                 let id = item.number.to_string();
-                let started = self.post.start_saga("order", &id, &item.number).await;
-                started.map(|()| Answer::Accepted(None)).map_err(PublishError::from)
+                let started = self.post.saga(id).start(&Order(item.number)).await;
+                started.map(|_| Answer::Accepted(None)).map_err(PublishError::from)
             }
         };
         let answer = answer.unwrap_or_else(|error| match error {

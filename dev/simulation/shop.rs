@@ -107,7 +107,7 @@ where
         shop = shop.method(step);
     }
     if plan.has(Feature::Sagas) {
-        shop = shop.saga("order", order);
+        shop = shop.saga_fn(order);
     }
     shop
 }
@@ -194,7 +194,11 @@ async fn step(
     post.commit_reply(effect(run), run).await
 }
 
-async fn order(saga: Saga, number: usize) -> Result<(), HandlerError> {
+#[derive(serde::Serialize, serde::Deserialize, Saga)]
+#[saga("order")]
+pub(crate) struct Order(pub(crate) usize);
+
+async fn order(saga: Saga, Order(number): Order) -> Result<(), HandlerError> {
     for (action, undo) in [(Role::Reserve, Role::Release), (Role::Pay, Role::Refund)] {
         let step = saga.request(&Step(number, action)).undo(&Step(number, undo));
         // With the short timeout, slow steps commit after the saga has given up.

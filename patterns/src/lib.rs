@@ -10,12 +10,12 @@
 //! | [`pubsub`] | publish/subscribe, optionally ordered by key |
 //! | [`work_queue`] | tasks for competing workers |
 //! | [`schedule`] | tasks, events and sagas at the times of a cron expression or an interval |
-//! | [`streaming`] | large payloads in chunks |
+//! | `streaming` | large payloads in chunks; needs the feature `streaming` |
 //! | [`outbox`] | messages that are published if, and only if, a transaction succeeds |
 //! | [`saga`] | transactions across services, undone if they fail |
 //! | [`event_sourcing`] | entities that are stored as events, projections, views for queries |
 //! | [`cqrs`] | commands and queries, with a cache for answers |
-//! | [`routing`] | routers, splitters, aggregators and partitions |
+//! | `routing` | routers, splitters, aggregators and partitions; needs the feature `routing` |
 //! | [`discovery`] | live instances of services |
 //! | [`config`] | settings of services that change at run time |
 //! | `sealed` | encrypted fields, and the erasure of one person; needs the feature `sealed` |
@@ -87,6 +87,7 @@ pub mod middleware;
 pub mod operations;
 pub mod outbox;
 pub mod pubsub;
+#[cfg(feature = "routing")]
 pub mod routing;
 pub mod rpc;
 pub mod saga;
@@ -95,6 +96,7 @@ pub mod schedule;
 pub mod sealed;
 pub mod service;
 pub mod store;
+#[cfg(feature = "streaming")]
 pub mod streaming;
 mod telemetry;
 pub mod version;
@@ -115,7 +117,7 @@ pub use error::{
     DomainError, ErrorClass, HandlerError, PublishError, RpcError, SagaError, StreamError, codes,
 };
 pub use event_sourcing::{Aggregate, Entity, Page, Projection, Recorded, Repository, View};
-pub use idempotency::{IdempotencyStore, InMemoryIdempotencyStore};
+pub use idempotency::InMemoryIdempotencyStore;
 pub use message::{MessageId, Naming, dead_letter_route, dead_letter_topology, headers};
 pub use middleware::{
     CircuitBreaker, CircuitState, ConcurrencyLimit, Deduplicate, Defaults, Middleware, Next,
@@ -137,6 +139,7 @@ pub use service::{
     ServiceMonitor, ServicePhase, ServicePlan, ServiceReport,
 };
 pub use store::{Changes, Store};
+#[cfg(feature = "streaming")]
 pub use streaming::{
     ContentHash, Incoming, Outgoing, Progress, Receipt, Saved, StreamReceiver, StreamSender,
     StreamSenderBuilder, Transfer,

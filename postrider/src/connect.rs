@@ -1,19 +1,7 @@
 use std::sync::Arc;
 
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
-pub(crate) use postrider_amqp::Options;
-use postrider_core::{Error, ErrorKind, Result, Transport};
+use postrider_core::{Error, ErrorKind, Result, Transport, options::Options};
 use postrider_patterns::service::connect_until_signal;
-
-/// The options of a build without a broker on the network.
-#[cfg(not(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres")))]
-#[derive(Default)]
-pub(crate) struct Options {
-    #[cfg(any(feature = "inmemory", feature = "sqlite"))]
-    env: postrider_core::Env,
-    #[cfg(feature = "inmemory")]
-    wait_for_broker: std::time::Duration,
-}
 
 /// The URL schemes that this build supports.
 const SCHEMES: &[&str] = &[
@@ -77,7 +65,6 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 
 /// Connects with options, of which [those in the URL](connect) take precedence. The in-memory broker uses only
 /// [`Options::env`] and [`Options::wait_for_broker`], and SQLite only the former and [`Options::operation_timeout`].
-/// Requires the feature `amqp091`, `amqp10`, `nats` or `postgres`.
 ///
 /// NATS and PostgreSQL use [`Options::env`], [`Options::wait_for_broker`], [`Options::refusal_timeout`],
 /// [`Options::operation_timeout`], [`Options::max_reconnect_pause`], the [credentials](Options::with_credentials) and the
@@ -86,7 +73,6 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Transport>> {
 /// # Errors
 ///
 /// As [`connect`]. [`ErrorKind::Unsupported`] if an option that they cannot apply differs from its default.
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
 pub async fn connect_with(url: &str, options: Options) -> Result<Arc<dyn Transport>> {
     connect_until_signal(open(url, options)).await
 }
@@ -136,18 +122,9 @@ pub(crate) async fn open(url: &str, options: Options) -> Result<Arc<dyn Transpor
         }
         #[cfg(feature = "sqlite")]
         "sqlite" => {
-            #[allow(unused_mut, reason = "depends on the features")]
             let mut own =
                 postrider_transport_sqlite::Options::default().with_env(options.env.clone());
-            #[cfg(any(
-                feature = "amqp091",
-                feature = "amqp10",
-                feature = "nats",
-                feature = "postgres"
-            ))]
-            {
-                own.operation_timeout = options.operation_timeout;
-            }
+            own.operation_timeout = options.operation_timeout;
             Ok(Arc::new(postrider_transport_sqlite::Sqlite::connect_with(url, own).await?))
         }
         scheme => Err(unsupported(scheme)),

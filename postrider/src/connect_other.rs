@@ -1,6 +1,6 @@
-//! Applies the options of `connect_with`, which are those of AMQP, to the other brokers.
+//! Applies the options of `connect_with` to NATS and PostgreSQL, which have their own.
 
-use postrider_amqp::Options;
+use postrider_core::options::Options;
 use postrider_core::{Error, ErrorKind, Result};
 #[cfg(feature = "nats")]
 use postrider_transport_nats::{self as nats, Nats};
@@ -71,7 +71,7 @@ fn check(options: &Options, broker: &str, advice: fn(&str) -> &'static str) -> R
 mod tests {
     use std::time::Duration;
 
-    use postrider_amqp::Tls;
+    use postrider_core::options::Tls;
 
     use super::*;
 

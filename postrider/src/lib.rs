@@ -219,8 +219,8 @@
 //! | send a message only if a transaction commits | [`outbox`] |
 //! | send commands and queries | [`cqrs`] |
 //! | store entities as events | [`event_sourcing`] |
-//! | route, split and aggregate messages | [`routing`] |
-//! | send large payloads | [`streaming`] |
+//! | route, split and aggregate messages | `routing`, with that feature |
+//! | send large payloads | `streaming`, with that feature |
 //! | find live instances, or change their settings | [`discovery`], [`config`] |
 //! | report health, and shut down gracefully | [`service`] |
 //! | set retries, or wrap handlers | [`consumer`], [`middleware`] |
@@ -247,6 +247,8 @@
 //! | `sqlx09-sqlite` | `Postrider::in_transaction` for SQLite transactions of sqlx 0.9. Enables `sqlite` |
 //! | `diesel-async010-postgres` | `Postrider::in_transaction` for PostgreSQL transactions of diesel-async 0.10. Enables `postgres` |
 //! | `axum08` | routes of axum 0.8 that take the client and return a [`HandlerError`] |
+//! | `routing` | routers, splitters, aggregators and partitions |
+//! | `streaming` | large payloads in chunks |
 //! | `cron` | schedules with cron expressions and time zones |
 //! | `admin` | the HTTP endpoint of a [`Service`], for health, readiness and metrics. Also records the metrics |
 //! | `metrics` | metrics of all patterns, through the crate `metrics` |
@@ -255,7 +257,7 @@
 //! | `protobuf` | Protocol Buffers as an encoding, for messages of `prost` |
 //! | `sealed` | fields that are encrypted under a key for each person, which can be erased |
 //!
-//! A program can also depend on `postrider-patterns` and one transport crate, without this one.
+//! A program can also depend on `postrider-patterns` and one transport crate, without this one, as the example `builders` does.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -285,16 +287,18 @@ pub use postrider_transport_sqlite as transport_sqlite;
 
 #[cfg(any(feature = "sqlx09-postgres", feature = "sqlx09-sqlite"))]
 pub use self::app::SqlProjection;
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
-pub use self::connect::connect_with;
+
 #[cfg(feature = "postgres")]
 pub use self::open::store_with;
-pub use self::{app::Postrider, connect::connect, open::store};
+pub use self::{
+    app::Postrider,
+    connect::{connect, connect_with},
+    open::store,
+};
 #[cfg(any(feature = "amqp091", feature = "amqp10"))]
 pub use postrider_amqp::delay::topology as delay_topology;
-#[cfg(any(feature = "amqp091", feature = "amqp10", feature = "nats", feature = "postgres"))]
-pub use postrider_amqp::{Credentials, Options, Tls};
 pub use postrider_core as core;
+pub use postrider_core::options::{Credentials, Options, Tls};
 pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{
     Aggregate, Entity, Repository, RowKey, Rows, ViewRow,
@@ -303,20 +307,29 @@ pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};
 pub use postrider_patterns::{Batch, BatchLimits, Earlier, encoded};
 pub use postrider_patterns::{
-    CallOptions, CancelOutcome, ChangeOutcome, Changes, Codec, CommandBus, Context, DeadLetters,
-    Defaults, ErrorClass, Event, EventBus, HandlerError, Incoming, Limit, Middleware, Naming, Next,
-    OutboxRelay, Outgoing, Page, Projection, PublishError, QueryBus, QueryCache, Recorded, Request,
-    RetryPolicy, RpcClient, RpcError, RpcServer, Running, RunningService, Service, Store,
-    StoredStatus, StreamError, StreamReceiver, StreamSender, SubmitOptions, Subscription, Task,
-    TaskHandle, TaskInfo, TaskWithResult, Tasks, View, WorkQueue, Worker, with_state,
+    CallOptions, CancelOutcome, ChangeOutcome, Changes, Codec, Context, DeadLetters, Defaults,
+    ErrorClass, Event, EventBus, HandlerError, Limit, Middleware, Naming, Next, OutboxRelay, Page,
+    Projection, PublishError, QueryCache, Recorded, Request, RetryPolicy, RpcClient, RpcError,
+    RpcServer, Running, RunningService, Service, Store, StoredStatus, StreamError, SubmitOptions,
+    Subscription, Task, TaskHandle, TaskInfo, TaskWithResult, Tasks, View, WorkQueue, Worker,
+    with_state,
 };
 #[doc(inline)]
 pub use postrider_patterns::{
     codec, config, consumer, cqrs, dead_letters, decoder, discovery, error, event_sourcing,
-    idempotency, message, middleware, operations, outbox, pubsub, reexports, routing, rpc, saga,
-    schedule, service, store, streaming, version, work_queue,
+    idempotency, message, middleware, operations, outbox, pubsub, reexports, rpc, saga, schedule,
+    service, store, version, work_queue,
 };
 
 #[cfg(feature = "sealed")]
 #[doc(inline)]
 pub use postrider_patterns::sealed;
+
+#[cfg(feature = "routing")]
+#[doc(inline)]
+pub use postrider_patterns::routing;
+#[cfg(feature = "streaming")]
+#[doc(inline)]
+pub use postrider_patterns::streaming;
+#[cfg(feature = "streaming")]
+pub use postrider_patterns::{Incoming, Outgoing, StreamReceiver, StreamSender};

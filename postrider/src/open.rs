@@ -6,7 +6,7 @@ use postrider_patterns::{
     store::{InMemoryStore, Store},
 };
 
-use crate::connect::Options;
+use crate::Options;
 
 /// Opens the [`Store`] at `url`. Cancellation safe.
 ///

@@ -5,11 +5,11 @@ use std::{any::Any, collections::BTreeSet, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Result, recording::DatabaseId};
+use postrider_core::{Env, Result, recording::DatabaseId};
 use postrider_patterns::store::{
     Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, ItemSearch, Lane, MAX_KEY_BYTES,
-    OutboxMessage, OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Selection, Store,
-    StoreFeature, StoredEvent, Tenant, mark_call,
+    OutboxMessage, OutboxQuery, Outlook, OutlookQuery, POLL_INTERVAL, QueuedMessage, SagaGroup,
+    Selection, Store, StoredEvent, Tenant, mark_call,
 };
 use postrider_postgres::Value;
 use tokio::sync::watch;
@@ -84,21 +84,6 @@ impl Store for PostgresStore {
         Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0).unsigned_abs()))
     }
 
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        let sql = claim_sql(
-            "select ctid as row_id, key, due from postrider.items where kind = $1 and due <= now()
-            order by due, key limit $2 for update skip locked",
-        );
-        let values: [&dyn Value; 4] = [&kind, &to_integer(max as u64), &seconds(lease), &owner];
-        Ok(self.query("claim", &sql, &values).await?.iter().map(item).collect())
-    }
-
     async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
         // A locked item is being changed by a commit, which sets its due time too. Waiting for it could end in a
         // deadlock.
@@ -107,12 +92,6 @@ impl Store for PostgresStore {
             where ctid = any (array(
                 select ctid from postrider.items where kind = $1 and owner = $2 for update skip locked))";
         self.query("renew", sql, &[&kind, &owner, &seconds(lease)]).await.map(drop)
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        let sql = "select id, key, data from postrider.outbox where id > $1 order by id limit $2";
-        let rows = self.query("read", sql, &[&to_integer(after), &to_integer(max as u64)]).await?;
-        Ok(rows.iter().map(message).collect())
     }
 
     fn subscribe(&self) -> watch::Receiver<()> {
@@ -151,16 +130,29 @@ impl Store for PostgresStore {
         Some(self.database.id)
     }
 
-    fn supports(&self, feature: StoreFeature) -> bool {
-        matches!(
-            feature,
-            StoreFeature::Tenants | StoreFeature::ErasedStreams | StoreFeature::Outlook
-        )
+    fn poll_interval(&self, _kind: &str) -> Duration {
+        POLL_INTERVAL
+    }
+
+    fn stalled_for(&self, _recovery: Duration) -> Duration {
+        Duration::ZERO
+    }
+
+    fn env(&self) -> Env {
+        Env::system()
+    }
+
+    fn timestamp(&self) -> DateTime<Utc> {
+        self.clock().unwrap_or_else(|| Env::system().timestamp())
     }
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
         // With `=` for the key or the tenant, the planner could also walk the primary key, past all other messages.
-        let selected = if query.key.is_some() {
+        let selected = if query.tenants.is_none() {
+            "select id, key, data, tenant from postrider.outbox
+            where cardinality($1::text[]) = 0 and id > $2 and key <> all ($4) and key = coalesce($5, key)
+            order by id limit $3"
+        } else if query.key.is_some() {
             "select id, key, data, tenant from postrider.outbox
             where (key, id) > ($5, $2) and key <= $5 and tenant = any ($1) and key <> all ($4)
             order by key, id limit $3"
@@ -180,7 +172,8 @@ impl Store for PostgresStore {
                 order by earlier.key desc, earlier.id desc limit 1
             ) as previous from ({selected}) message order by id"
         );
-        let tenants = distinct(&query.tenants).map(Tenant::as_str).collect::<Vec<_>>();
+        let tenants = distinct(query.tenants.as_deref().unwrap_or_default());
+        let tenants: Vec<_> = tenants.map(Tenant::as_str).collect();
         let (after, max) = (to_integer(query.after), to_integer(query.max as u64));
         let rows = self
             .query("read", &sql, &[&tenants, &after, &max, &query.except_keys, &query.key])
@@ -195,11 +188,19 @@ impl Store for PostgresStore {
     async fn claim_in(
         &self,
         kind: &str,
-        lanes: &[Lane],
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
+        let Some(lanes) = lanes else {
+            let sql = claim_sql(
+                "select ctid as row_id, key, due from postrider.items where kind = $1 and due <= now()
+                order by due, key limit $2 for update skip locked",
+            );
+            let values: [&dyn Value; 4] = [&kind, &to_integer(max as u64), &seconds(lease), &owner];
+            return Ok(self.query("claim", &sql, &values).await?.iter().map(item).collect());
+        };
         // The condition of the index `items_lane`.
         let of_kind = if kind == "saga" { "kind || '' = 'saga'" } else { "kind = $1" };
         let sql = claim_sql(&format!(

@@ -140,9 +140,8 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
-    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxMessage, OutboxQuery,
-    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
-    mark_call,
+    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
+    OutlookQuery, POLL_INTERVAL, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant, mark_call,
 };
 use postrider_sqlite::{Handle, OpenFile, explain};
 use rusqlite::{OptionalExtension, params};
@@ -372,26 +371,9 @@ impl Store for SqliteStore {
         self.readers.read(count).await.map(i64::unsigned_abs)
     }
 
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        let kind = kind.to_owned();
-        self.writer
-            .run_grouped(Origin::Store, move |tx| tx.claim(&kind, None, owner, lease, max))
-            .await
-    }
-
     async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
         let kind = kind.to_owned();
         self.writer.run_grouped(Origin::Store, move |tx| tx.renew(&kind, owner, lease)).await
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.readers.read(move |connection| outbox::messages(connection, after, max)).await
     }
 
     fn subscribe(&self) -> watch::Receiver<()> {
@@ -437,11 +419,16 @@ impl Store for SqliteStore {
         Some(self)
     }
 
-    fn supports(&self, feature: StoreFeature) -> bool {
-        matches!(
-            feature,
-            StoreFeature::Tenants | StoreFeature::ErasedStreams | StoreFeature::Outlook
-        )
+    fn poll_interval(&self, _kind: &str) -> Duration {
+        POLL_INTERVAL
+    }
+
+    fn clock(&self) -> Option<DateTime<Utc>> {
+        None
+    }
+
+    fn refusal_timeout(&self) -> Option<Duration> {
+        None
     }
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
@@ -452,14 +439,16 @@ impl Store for SqliteStore {
     async fn claim_in(
         &self,
         kind: &str,
-        lanes: &[Lane],
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
-        let (kind, lanes) = (kind.to_owned(), lanes.to_vec());
+        let (kind, lanes) = (kind.to_owned(), lanes.map(<[Lane]>::to_vec));
         self.writer
-            .run_grouped(Origin::Store, move |tx| tx.claim(&kind, Some(&lanes), owner, lease, max))
+            .run_grouped(Origin::Store, move |tx| {
+                tx.claim(&kind, lanes.as_deref(), owner, lease, max)
+            })
             .await
     }
 

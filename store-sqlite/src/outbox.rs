@@ -7,16 +7,6 @@ use rusqlite::{Connection, Result, Row, params};
 
 use crate::to_integer;
 
-pub(crate) fn messages(
-    connection: &Connection,
-    after: u64,
-    max: usize,
-) -> Result<Vec<OutboxMessage>> {
-    let sql = "select id, key, data from postrider_store_outbox where id > ?1 order by id limit ?2";
-    let values = [to_integer(after), to_integer(max as u64)];
-    connection.prepare_cached(sql)?.query_map(values, read_message)?.collect()
-}
-
 // Each statement reads one tenant, so that the backlog of another costs nothing. `?3` is a list in JSON.
 pub(crate) const OF_ALL_KEYS: &str = "select id, key, data from postrider_store_outbox indexed by postrider_outbox_tenant
     where tenant = ?1 and id > ?2 and key not in (select value from json_each(?3)) and ?4 is null order by id limit ?5";
@@ -49,12 +39,16 @@ pub(crate) fn select(connection: &Connection, query: &OutboxQuery) -> Result<Vec
 
 /// Returns the selected messages without their predecessors.
 fn first_messages(connection: &Connection, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
-    let OutboxQuery { tenants, key, except_keys, after, max, .. } = query;
+    let OutboxQuery { key, except_keys, after, max, .. } = query;
     let mut statement =
         connection.prepare_cached(if key.is_some() { OF_ONE_KEY } else { OF_ALL_KEYS })?;
     let except_keys = serde_json::Value::from(except_keys.as_slice()).to_string();
     let mut selected = Vec::new();
-    for tenant in tenants.iter().collect::<BTreeSet<_>>() {
+    let wanted: BTreeSet<Tenant> = match &query.tenants {
+        Some(tenants) => tenants.iter().cloned().collect(),
+        None => tenants(connection)?.into_iter().chain([Tenant::default()]).collect(),
+    };
+    for tenant in wanted {
         let values =
             params![tenant.as_str(), to_integer(*after), except_keys, key, to_integer(*max as u64)];
         for message in statement.query_map(values, read_message)? {

@@ -9,8 +9,8 @@ use postrider_core::{Env, Result};
 use postrider_patterns::{
     Changes, Store,
     store::{
-        Backlog, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxMessage, OutboxQuery,
-        Outlook, OutlookQuery, QueuedMessage, SagaGroup, StoreFeature, StoredEvent, Tenant,
+        Backlog, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook, OutlookQuery,
+        POLL_INTERVAL, QueuedMessage, SagaGroup, StoredEvent, Tenant,
     },
 };
 use tokio::sync::watch;
@@ -39,7 +39,24 @@ impl<'a> Call<'a> {
     }
 }
 
-/// What a [`HookedStore`] adds to its store.
+/// The arguments of [`Store::claim_in`].
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Claim {
+    pub kind: String,
+    pub lanes: Option<Vec<Lane>>,
+    pub owner: Uuid,
+    pub lease: Duration,
+    pub max: usize,
+}
+
+impl Claim {
+    pub async fn on(&self, store: &dyn Store) -> Result<Vec<Item>> {
+        store.claim_in(&self.kind, self.lanes.as_deref(), self.owner, self.lease, self.max).await
+    }
+}
+
+/// What a [`HookedStore`] adds to its store. A hook that has the name of an operation replaces it, between `before` and `after`.
 pub trait Hooks: fmt::Debug + Send + Sync + 'static {
     /// An error prevents the operation.
     fn before(&self, _call: Call<'_>) -> impl Future<Output = Result<()>> + Send {
@@ -57,6 +74,57 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
     /// Lets the patterns claim items of this kind although none is due.
     fn seems_due(&self, _kind: &str) -> bool {
         false
+    }
+
+    /// Returns the database that has taken over, as after a failover.
+    fn replacement(&self) -> Option<Arc<dyn Store>> {
+        None
+    }
+
+    fn commit(
+        &self,
+        store: Arc<dyn Store>,
+        changes: Changes,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async move { store.commit(changes).await }
+    }
+
+    fn events(
+        &self,
+        store: Arc<dyn Store>,
+        query: &EventQuery,
+    ) -> impl Future<Output = Result<Vec<StoredEvent>>> + Send {
+        async move { store.events(query).await }
+    }
+
+    fn claim(
+        &self,
+        store: Arc<dyn Store>,
+        claim: Claim,
+    ) -> impl Future<Output = Result<Vec<Item>>> + Send {
+        async move { claim.on(&*store).await }
+    }
+
+    fn renew(
+        &self,
+        store: Arc<dyn Store>,
+        kind: &str,
+        owner: Uuid,
+        lease: Duration,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async move { store.renew(kind, owner, lease).await }
+    }
+
+    fn outbox(
+        &self,
+        store: Arc<dyn Store>,
+        query: &OutboxQuery,
+    ) -> impl Future<Output = Result<Vec<QueuedMessage>>> + Send {
+        async move { store.outbox(query).await }
+    }
+
+    fn last_disk_full(&self, store: &dyn Store) -> Option<DateTime<Utc>> {
+        store.last_disk_full()
     }
 
     fn subscribe(&self, store: &dyn Store) -> watch::Receiver<()> {
@@ -78,6 +146,10 @@ pub struct HookedStore<H> {
 impl<H: Hooks> HookedStore<H> {
     pub fn new(store: &Arc<dyn Store>, hooks: H) -> Arc<Self> {
         Arc::new(Self { inner: Arc::clone(store), hooks })
+    }
+
+    fn store(&self) -> Arc<dyn Store> {
+        self.hooks.replacement().unwrap_or_else(|| Arc::clone(&self.inner))
     }
 
     async fn call<T>(
@@ -107,74 +179,63 @@ impl<H> Deref for HookedStore<H> {
 impl<H: Hooks> Store for HookedStore<H> {
     async fn commit(&self, changes: Changes) -> Result<()> {
         let call = Call { changes: Some(&changes), ..Call::write("commit", "") };
-        self.call(call, self.inner.commit(changes.clone()), |()| 0).await
+        self.call(call, self.hooks.commit(self.store(), changes.clone()), |()| 0).await
     }
 
     async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        self.call(Call::read("events", ""), self.inner.events(query), Vec::len).await
+        self.call(Call::read("events", ""), self.hooks.events(self.store(), query), Vec::len).await
     }
 
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
-        self.call(Call::read("journal", ""), self.inner.journal(name, from, max), Vec::len).await
+        self.call(Call::read("journal", ""), self.store().journal(name, from, max), Vec::len).await
     }
 
     async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        self.call(Call::read("items", &query.kind), self.inner.items(query), Vec::len).await
+        self.call(Call::read("items", &query.kind), self.store().items(query), Vec::len).await
     }
 
     async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>> {
-        self.call(Call::read("item", kind), self.inner.item(kind, key), |it| it.iter().len()).await
+        self.call(Call::read("item", kind), self.store().item(kind, key), |it| it.iter().len())
+            .await
     }
 
     async fn count_items(&self, kind: &str) -> Result<u64> {
-        self.call(Call::read("count_items", kind), self.inner.count_items(kind), |count| {
+        self.call(Call::read("count_items", kind), self.store().count_items(kind), |count| {
             *count as usize
         })
         .await
     }
 
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        self.call(Call::write("claim", kind), self.inner.claim(kind, owner, lease, max), Vec::len)
-            .await
-    }
-
     async fn claim_in(
         &self,
         kind: &str,
-        lanes: &[Lane],
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
+        let call = Call::write(if lanes.is_some() { "claim_in" } else { "claim" }, kind);
+        let claim =
+            Claim { kind: kind.to_owned(), lanes: lanes.map(<[Lane]>::to_vec), owner, lease, max };
+        self.call(call, self.hooks.claim(self.store(), claim), Vec::len).await
+    }
+
+    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
         self.call(
-            Call::write("claim_in", kind),
-            self.inner.claim_in(kind, lanes, owner, lease, max),
-            Vec::len,
+            Call::write("renew", kind),
+            self.hooks.renew(self.store(), kind, owner, lease),
+            |()| 0,
         )
         .await
     }
 
-    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        self.call(Call::write("renew", kind), self.inner.renew(kind, owner, lease), |()| 0).await
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.call(Call::read("messages", ""), self.inner.messages(after, max), Vec::len).await
-    }
-
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
-        self.call(Call::read("outbox", ""), self.inner.outbox(query), Vec::len).await
+        self.call(Call::read("outbox", ""), self.hooks.outbox(self.store(), query), Vec::len).await
     }
 
     async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
         let outlook = async {
-            let mut answers = self.inner.outlook(queries).await?;
+            let mut answers = self.store().outlook(queries).await?;
             for (query, answer) in queries.iter().zip(&mut answers) {
                 answer.is_due |= self.hooks.seems_due(&query.kind);
             }
@@ -184,32 +245,34 @@ impl<H: Hooks> Store for HookedStore<H> {
     }
 
     async fn lane(&self, kind: &str, key: &str) -> Result<Lane> {
-        self.call(Call::read("lane", kind), self.inner.lane(kind, key), |_| 1).await
+        self.call(Call::read("lane", kind), self.store().lane(kind, key), |_| 1).await
     }
 
     async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>> {
-        self.call(Call::read("backlog", kind), self.inner.backlog(kind), |it| total(it)).await
+        self.call(Call::read("backlog", kind), self.store().backlog(kind), |it| total(it)).await
     }
 
     async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
-        self.call(Call::read("backlog", kind), self.inner.backlog_up_to(kind, max), |it| total(it))
-            .await
+        self.call(Call::read("backlog", kind), self.store().backlog_up_to(kind, max), |it| {
+            total(it)
+        })
+        .await
     }
 
     async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
         let rows = |found: &Option<Vec<Item>>| found.as_ref().map_or(0, Vec::len);
-        self.call(Call::read("search", search.kind), self.inner.search(search), rows).await
+        self.call(Call::read("search", search.kind), self.store().search(search), rows).await
     }
 
     async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        self.call(Call::read("count_sagas", kind), self.inner.count_sagas(kind, group), |it| {
+        self.call(Call::read("count_sagas", kind), self.store().count_sagas(kind, group), |it| {
             total(it)
         })
         .await
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
-        self.call(Call::write("reassign", ""), self.inner.reassign(from, to), |_| 0).await
+        self.call(Call::write("reassign", ""), self.store().reassign(from, to), |_| 0).await
     }
 
     fn subscribe(&self) -> watch::Receiver<()> {
@@ -229,7 +292,7 @@ impl<H: Hooks> Store for HookedStore<H> {
     }
 
     fn last_disk_full(&self) -> Option<DateTime<Utc>> {
-        self.inner.last_disk_full()
+        self.hooks.last_disk_full(&*self.inner)
     }
 
     fn refusal_timeout(&self) -> Option<Duration> {
@@ -244,8 +307,8 @@ impl<H: Hooks> Store for HookedStore<H> {
         self.inner.stalled_for(recovery)
     }
 
-    fn supports(&self, feature: StoreFeature) -> bool {
-        self.inner.supports(feature)
+    fn poll_interval(&self, _kind: &str) -> Duration {
+        POLL_INTERVAL
     }
 
     fn backend(&self) -> Option<&dyn Any> {

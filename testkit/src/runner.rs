@@ -276,7 +276,7 @@ async fn wait_for_tasks() -> usize {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "mock"))]
 mod tests {
     use async_trait::async_trait;
     use futures_util::future;

@@ -2,7 +2,9 @@ use std::{sync::Arc, time::Duration};
 
 use clap::Args;
 use postrider::{
-    CallOptions, Codec, CommandBus, Naming, QueryBus, RpcClient, Transport, codec::ReadableBody,
+    CallOptions, Codec, Naming, RpcClient, Transport,
+    codec::ReadableBody,
+    cqrs::{CommandBus, QueryBus},
     routing::Value,
 };
 use serde::{Deserialize, Deserializer, de::Error};

@@ -3,9 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use postrider::{
-    CallOptions, Codec, CommandBus, Context, Defaults, Event, EventBus, HandlerError, Naming,
-    QueryBus, Request, RpcClient, RpcServer, Service, Subscription, Task, TaskWithResult,
-    Transport, WorkQueue, Worker, service::Contract,
+    CallOptions, Codec, Context, Defaults, Event, EventBus, HandlerError, Naming, Request,
+    RpcClient, RpcServer, Service, Subscription, Task, TaskWithResult, Transport, WorkQueue,
+    Worker,
+    cqrs::{CommandBus, QueryBus},
+    service::Contract,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -5,6 +5,7 @@ use postrider::{
     core::{Address, ConsumerOptions, Env, Envelope, Message, Queue, Topology},
     store::Tenant,
 };
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -50,7 +51,11 @@ old:a.  absent  1         0
     );
 }
 
-async fn approve(saga: Saga, (): ()) -> Result<u32, HandlerError> {
+#[derive(Serialize, Deserialize, postrider::prelude::Saga)]
+#[saga("approve", output = u32)]
+struct Approve;
+
+async fn approve(saga: Saga, _: Approve) -> Result<u32, HandlerError> {
     saga.signal("approval").await
 }
 
@@ -70,8 +75,8 @@ async fn client(broker: &str, prefix: &str, store: &str) -> Postrider {
 /// Leaves a saga and a task with this ID waiting.
 async fn leave_work(url: &str, prefix: &str, id: &str) -> Postrider {
     let post = client(url, prefix, url).await;
-    let service = post.service("shop").saga("approve", approve).start().await.unwrap();
-    post.start_saga("approve", id, &()).await.unwrap();
+    let service = post.service("shop").saga_fn(approve).start().await.unwrap();
+    post.saga(id).start(&Approve).await.unwrap();
     post.submit_with(&Remind, SubmitOptions::default().stored().with_id(id.to_owned()))
         .await
         .unwrap();

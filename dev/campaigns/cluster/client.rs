@@ -4,10 +4,11 @@ use std::{error::Error, io::Cursor, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all};
 use postrider::{
-    CallOptions, Codec, CommandBus, EventBus, Outgoing, QueryBus, RpcClient, Store, StreamSender,
-    SubmitOptions, Transport, WorkQueue,
+    CallOptions, Codec, EventBus, Outgoing, RpcClient, Store, StreamSender, SubmitOptions,
+    Transport, WorkQueue,
     config::ConfigPublisher,
     core::{Address, Envelope, Message, Publisher, PublisherExt, PublisherOptions},
+    cqrs::{CommandBus, QueryBus},
     discovery::{Announcement, Announcer, InstanceHealth, Version},
     rpc::{Gather, StreamOptions},
     saga::SagasHandle,

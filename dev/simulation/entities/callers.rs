@@ -80,7 +80,7 @@ pub(super) async fn ask(
     timeout: Duration,
 ) -> Result<Row, RpcError> {
     // The timeout begins once the bus is connected.
-    post.query_bus().await?;
+    let bus = postrider::cqrs::QueryBus::with_client(post.rpc_client().await?.clone()).await?;
     let read = Read { way, account, deadline: world.now() + timeout };
-    post.ask_with(&read, CallOptions::default().with_timeout(timeout)).await
+    bus.ask_with(&read, CallOptions::default().with_timeout(timeout)).await
 }

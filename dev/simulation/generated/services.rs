@@ -46,7 +46,7 @@ pub(crate) fn service(
         Service::Others => post
             .service("others")
             .state(release)
-            .saga("child", child)
+            .saga_fn(child)
             .saga_fn(account)
             .task(task)
             .method(call)
@@ -106,7 +106,16 @@ async fn root(
     function::run(it.world, saga, run).await
 }
 
-async fn child(State(it): State<Release>, saga: Saga, run: Run) -> Result<Value, HandlerError> {
+/// A `Child` whose output depends on the release.
+#[derive(serde::Serialize, serde::Deserialize, Saga)]
+#[saga("child", output = Value)]
+struct AnyChild(Run);
+
+async fn child(
+    State(it): State<Release>,
+    saga: Saga,
+    AnyChild(run): AnyChild,
+) -> Result<Value, HandlerError> {
     let kept = function::run(Arc::clone(&it.world), saga, run).await?;
     Ok(it.output(kept.into()))
 }

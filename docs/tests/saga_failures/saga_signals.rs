@@ -27,18 +27,18 @@ async fn a_month_is_charged_or_ends_the_subscription() {
 #[tokio::test(start_paused = true)]
 async fn a_present_stays_in_the_cart_only_if_its_saga_completes() {
     #[derive(Serialize, Deserialize, Saga)]
-#[saga("present")]
-struct Present(String);
+    #[saga("give")]
+    struct Give(String);
 
-async fn give(saga: Saga, item: String) -> Result<(), HandlerError> {
+    async fn give(saga: Saga, Give(item): Give) -> Result<(), HandlerError> {
         saga.child(&Present(item)).await?;
         saga.run("wrap", async |key| step(key, async { Ok(()) }).await).await
     }
-    let start = async |post: &Postrider| post.start_saga("give", ID, &"tea").await.unwrap();
-    Scene::new(1, |it| it.saga("give", give).saga("present", add_present).saga_fn(cart))
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&Give("tea".into())).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(give).saga_fn(add_present).saga_fn(cart))
         .run(start, async |post, ending| {
             let _carts = post.service("carts").saga_fn(cart).start().await.unwrap();
- let cart = post.saga::<Cart>("cart-7");
+            let cart = post.saga::<Cart>("cart-7");
             cart.signal(&CheckOut).await.unwrap();
             ending.is(cart.result().await.unwrap().len(), 1, 0);
         })

@@ -62,21 +62,18 @@ async fn say_hello(_: String, key: String) -> Result<(), HandlerError> {
 
 #[tokio::test(start_paused = true)]
 async fn a_completed_greeting_has_been_said() {
-    let start = async |post: &Postrider| post.start_saga("greet", ID, &()).await.unwrap();
-    Scene::new(1, |it| it.saga("greet", greet))
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&Greet).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(greet))
         .run(start, async |_, ending| ending.has(&[], &["hello"]))
         .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_page_is_counted_until_its_deadline() {
-    #[derive(Serialize, Deserialize, Saga)]
-    #[saga("count_quickly", output = Option<usize>)]
-    struct Page(String);
 
     let start =
         async |post: &Postrider| drop(post.saga(ID).start(&Page("the end".into())).await.unwrap());
-    counting(1, |it| it.saga("count_quickly", count_quickly))
+    counting(1, |it| it.saga_fn(count_quickly))
         .ends_at_deadline()
         .run(start, async |post, ending| {
             let words = post.saga::<Page>(ID).result().await;
@@ -95,8 +92,8 @@ async fn cancel_room((): ()) -> anyhow::Result<()> {
 
 #[tokio::test(start_paused = true)]
 async fn a_room_is_booked_or_cancelled() {
-    let start = async |post: &Postrider| post.start_saga("trip", ID, &3).await.unwrap();
-    Scene::new(1, |it| it.saga("trip", trip))
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&Trip { nights: 3 }).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(trip))
         .run(start, async |_, ending| ending.has(&["room"], &[]))
         .await;
 }
@@ -112,8 +109,8 @@ async fn notify(key: String) -> Result<(), HandlerError> {
 #[tokio::test(start_paused = true)]
 async fn a_completed_payroll_has_paid_everyone() {
     let start =
-        async |post: &Postrider| post.start_saga("payroll", ID, &["ann", "bob"]).await.unwrap();
-    Scene::new(4, |it| it.saga("payroll", payroll))
+        async |post: &Postrider| drop(post.saga(ID).start(&Payroll(vec!["ann".into(), "bob".into()])).await.unwrap());
+    Scene::new(4, |it| it.saga_fn(payroll))
         .run(start, async |_, ending| {
             if ending.is_completed {
                 ending.has(&[], &["ann", "bob"]);
@@ -127,8 +124,12 @@ const FIRST_HANGING: i64 = 28;
 static HUNG: std::sync::Mutex<std::collections::BTreeSet<i64>> =
     std::sync::Mutex::new(std::collections::BTreeSet::new());
 
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("hurry", output = i32)]
+struct Hurry(i64);
+
 /// As `fly`, because a server has no virtual time.
-async fn fly_impatiently(saga: Saga, flight: i64) -> Result<i32, HandlerError> {
+async fn fly_impatiently(saga: Saga, Hurry(flight): Hurry) -> Result<i32, HandlerError> {
     let step = saga.step("take_seat", take_seat, flight).retries(0).timeout(Duration::from_secs(5));
     step.undo_step(free_seat, flight).await
 }
@@ -167,8 +168,8 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
             let service = post
                 .service("airline")
                 .state(pool.clone())
-                .saga("fly", fly)
-                .saga("hurry", fly_impatiently);
+                .saga_fn(fly)
+                .saga_fn(fly_impatiently);
             service
                 .sagas(|it| it.hold_failures(Duration::ZERO).lease(Duration::from_secs(3)))
                 .start()
@@ -176,7 +177,10 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
                 .unwrap()
         };
         let trip = async |saga: &str, flight: i64, has_seat: bool| {
-            let seat = post.run_saga::<i32>(saga, &flight.to_string(), &flight).await;
+            let seat = match saga {
+                "fly" => post.saga(flight.to_string()).run(&Fly(flight)).await,
+                _ => post.saga(flight.to_string()).run(&Hurry(flight)).await,
+            };
             let free = sqlx::query_scalar("select free from flights where id = $1").bind(flight);
             let expected = if has_seat { (Some(9), 9) } else { (None, 10) };
             assert_eq!(
@@ -194,7 +198,7 @@ async fn a_seat_is_freed_only_if_it_was_taken() {
         tokio::join!(futures_util::future::join_all(failing), futures_util::future::join_all(late));
 
         for flight in 30..32 {
-            post.start_saga("fly", &flight.to_string(), &flight).await.unwrap();
+            post.saga(flight.to_string()).start(&Fly(flight)).await.unwrap();
             while !HUNG.lock().unwrap().contains(&flight) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }

@@ -2,8 +2,8 @@ use crate::saga_failures::{ID, Scene, done, step, undone};
 
 #[tokio::test(start_paused = true)]
 async fn a_payment_is_made_or_refunded() {
-    let start = async |post: &Postrider| post.start_saga("pay", ID, &500).await.unwrap();
-    Scene::new(1, |it| it.saga("pay", pay))
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&Pay(500)).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(pay))
         .handlers(|it| {
             it.method(async |_: Charge| anyhow::Ok(done("charge")))
                 .method(async |_: Refund| anyhow::Ok(undone("charge")))
@@ -22,8 +22,8 @@ async fn cancel_room(_: Postrider, (): ()) -> anyhow::Result<()> {
 
 #[tokio::test(start_paused = true)]
 async fn a_room_is_booked_or_cancelled() {
-    let start = async |post: &Postrider| post.start_saga("trip", ID, &()).await.unwrap();
-    Scene::new(1, |it| it.saga("trip", trip))
+    let start = async |post: &Postrider| drop(post.saga(ID).start(&Trip).await.unwrap());
+    Scene::new(1, |it| it.saga_fn(trip))
         .run(start, async |_, ending| ending.has(&["room"], &[]))
         .await;
 }

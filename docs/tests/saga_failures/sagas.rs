@@ -11,13 +11,13 @@ fn with_services(service: ServiceBuilder) -> ServiceBuilder {
 }
 
 async fn start_order(post: &Postrider) {
-    post.start_saga("take_order", ID, &7).await.unwrap();
+    post.saga(ID).start(&TakeOrder(7)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_order_is_shipped_or_refunded() {
     let attempt = |it: ServiceBuilder| {
-        it.saga("take_order", async |saga: Saga, order: u64| try_order(&saga, order).await)
+        it.saga_fn(async |saga: Saga, TakeOrder(order): TakeOrder| try_order(&saga, order).await)
     };
     for scene in [
         Scene::new(2, |it| it.saga_fn(take_order)),
@@ -33,11 +33,11 @@ async fn an_order_is_shipped_or_refunded() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_shipment_is_retried_or_has_a_fallback() {
-    Scene::new(1, |it| it.saga("take_order", ship_patiently))
+    Scene::new(1, |it| it.saga_fn(ship_patiently))
         .handlers(with_services)
         .run(start_order, async |_, ending| ending.has(&[], &["ship"]))
         .await;
-    Scene::new(1, |it| it.saga("take_order", ship_or_collect))
+    Scene::new(1, |it| it.saga_fn(ship_or_collect))
         .handlers(with_services)
         .completes_from(0)
         .run(start_order, async |_, ending| assert!(ending.is_completed))
@@ -65,9 +65,9 @@ async fn a_transfer_keeps_the_sum() {
         Ok(account.record(Booked(*cents)))
     }
     let start = async |post: &Postrider| {
-        post.start_saga("transfer", ID, &("ann", "bob", 300)).await.unwrap()
+        drop(post.saga(ID).start(&Transfer { from: "ann".into(), to: "bob".into(), cents: 300 }).await.unwrap())
     };
-    Scene::new(2, |it| it.saga("transfer", transfer))
+    Scene::new(2, |it| it.saga_fn(transfer))
         .handlers(|it| it.decide(book))
         .completes_from(1)
         .run(start, async |post, ending| {

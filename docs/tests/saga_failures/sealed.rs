@@ -10,9 +10,9 @@ async fn a_courier_is_booked_or_the_delivery_fails() {
         let sealing = post.clone().with_keys(Keys::from_text(&Keys::new_line().unwrap()).unwrap());
         let address = Address { name: "Ann".into(), street: "Mill Lane".into() };
         let address = sealing.subject("customer/7").seal(&address).await.unwrap();
-        post.start_saga("deliver", ID, &address).await.unwrap();
+        post.saga(ID).start(&Deliver(address)).await.unwrap();
     };
-    Scene::new(1, |it| it.saga("deliver", deliver))
+    Scene::new(1, |it| it.saga_fn(deliver))
         .run(start, async |_, ending| ending.has(&[], &["courier"]))
         .await;
 }

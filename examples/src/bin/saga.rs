@@ -43,8 +43,12 @@ struct Refund(u64);
 #[request("ship", service = "shipping")]
 struct Ship(u64);
 
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("take_order", output = String)]
+struct TakeOrder(u64);
+
 /// Takes an order: all of it or none.
-async fn take_order(saga: Saga, order: u64) -> Result<String, HandlerError> {
+async fn take_order(saga: Saga, TakeOrder(order): TakeOrder) -> Result<String, HandlerError> {
     saga.request(&Create(order)).undo(&Cancel(order)).await?;
     tokio::try_join!(
         saga.request(&Reserve(order)).undo(&Release(order)),
@@ -79,12 +83,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .method(|Charge(order)| work("payments: charge", order))
         .method(|Refund(order)| work("payments: refund", order))
         .method(|Ship(order)| work("shipping: ship", order))
-        .saga("take_order", take_order)
+        .saga_fn(take_order)
         .start()
         .await?;
     for order in [7, 8] {
         // The ID identifies the order: if this is repeated, the saga runs only once.
-        match post.run_saga::<String>("take_order", &format!("order-{order}"), &order).await {
+        match post.saga(format!("order-{order}")).run(&TakeOrder(order)).await {
             Ok(shipped) => println!("{shipped}"),
             Err(error) => println!("order {order} failed: {error}"),
         }

@@ -1,7 +1,7 @@
 //! Sends commands to a Python service that answers only on `results.*`.
 
 use futures_util::future::join_all;
-use postrider::{CommandBus, Request, RpcClient};
+use postrider::{Request, RpcClient, cqrs::CommandBus};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 

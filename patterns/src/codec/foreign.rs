@@ -149,7 +149,7 @@ fn is_celery_list(codec: Codec, body: &[u8]) -> bool {
         KeysByLevel(&[&["errbacks"]]).deserialize(from)
     }
 
-    let Ok(Body(Outline::List { .. }, Outline::Map(_), last)) = codec.parse(body) else {
+    let Ok(Body(Outline::List { .. }, Outline::Map(_), last)) = codec.parse_own(body) else {
         return false;
     };
     last.get("errbacks").is_some()

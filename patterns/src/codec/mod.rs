@@ -41,6 +41,7 @@ pub(crate) mod notation;
 pub(crate) mod numbers;
 mod opaque;
 mod outline;
+mod own;
 mod payload;
 pub(crate) mod placeholder;
 mod protobuf;
@@ -51,6 +52,10 @@ pub(crate) mod sealed;
 pub(crate) mod search;
 mod shape;
 mod unpack;
+#[cfg_attr(
+    not(feature = "routing"),
+    expect(dead_code, unreachable_pub, reason = "only `routing` exports it")
+)]
 pub(crate) mod value;
 
 use std::{borrow::Cow, cell::Cell, fmt, io::ErrorKind, marker::PhantomData, str::FromStr};
@@ -78,6 +83,7 @@ pub(crate) use self::{
     layout::Layout,
     opaque::{AnyEncoding, Either},
     outline::Outline,
+    own::Own,
     payload::Payload,
     scalar::Scalar,
     unpack::is_gzip,
@@ -276,9 +282,30 @@ impl Codec {
         self.parse_either_form(&self.unpack(body, limits)?, PhantomData::<T>)
     }
 
+    /// As [`read`](Self::read), for a type of [our own](Own).
+    pub(crate) fn read_own<T: DeserializeOwned>(
+        self,
+        body: &[u8],
+        limits: Limits,
+    ) -> Result<T, CodecError> {
+        let body = self.unpack(body, limits)?;
+        self.recover(self.parse_own(&body), &body, PhantomData::<T>)
+    }
+
     /// Decodes an [unpacked](Self::unpack) body, from which the value may borrow.
     pub(crate) fn parse<'de, T: Deserialize<'de>>(self, body: &'de [u8]) -> Result<T, CodecError> {
         self.parse_seed(body, PhantomData)
+    }
+
+    /// As [`parse`](Self::parse), for a type of [our own](Own).
+    pub(crate) fn parse_own<'de, T: Deserialize<'de>>(
+        self,
+        body: &'de [u8],
+    ) -> Result<T, CodecError> {
+        match self {
+            Self::MessagePack => Ok(decode_msgpack(body, PhantomData::<Own<T>>)?.0),
+            Self::Json => decode_json(body, PhantomData),
+        }
     }
 
     /// Decodes fields of the envelope from an unpacked body. Only a map has any.
@@ -287,7 +314,7 @@ impl Codec {
         body: &'de [u8],
     ) -> Result<T, CodecError> {
         if self.is_map(body) {
-            self.parse(body)
+            self.parse_own(body)
         } else {
             self.parse(body).map(|IgnoredAny| T::default())
         }
@@ -308,7 +335,20 @@ impl Codec {
     where
         S: for<'de> DeserializeSeed<'de, Value = T> + Copy,
     {
-        match self.parse_seed(body, seed) {
+        self.recover(self.parse_seed(body, seed), body, seed)
+    }
+
+    /// After a failure of `first`, tries the other forms of MessagePack, or adds the field to an error of JSON.
+    fn recover<T, S>(
+        self,
+        first: Result<T, CodecError>,
+        body: &[u8],
+        seed: S,
+    ) -> Result<T, CodecError>
+    where
+        S: for<'de> DeserializeSeed<'de, Value = T> + Copy,
+    {
+        match first {
             Err(CodecError::Decode { codec: Self::MessagePack, source }) => {
                 self.parse::<IgnoredAny>(body)?;
                 let decoded = match self.parse(body) {

@@ -172,6 +172,7 @@ impl Limits {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] if it is too large, invalid, or reaches [`MAX_DEPTH`](super::MAX_DEPTH).
+    #[doc(hidden)]
     pub fn check_json(self, json: &str, levels: usize) -> Result<&RawValue, Error> {
         let invalid = |why| Error::new(ErrorKind::Invalid, "read", format!("the input {why}"));
         if json.len() > self.max_body_bytes {

@@ -6,9 +6,7 @@ use std::{
 };
 
 use futures_util::{TryStreamExt, future::BoxFuture, stream};
-use postrider_core::{
-    Consumer, ConsumerOptions, Delivery, Error, ErrorKind, Escaped, Result, Transport,
-};
+use postrider_core::{Consumer, ConsumerOptions, Delivery, Error, Escaped, Result, Transport};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinSet,
@@ -54,6 +52,7 @@ impl Runner {
     }
 
     /// Waits for `condition` before it consumes. If that is false, the loop ends.
+    #[cfg(feature = "routing")]
     pub(crate) fn start_after(
         self,
         condition: impl Future<Output = bool> + Send + 'static,
@@ -68,7 +67,7 @@ impl Runner {
         let open = async move {
             if !condition.await {
                 let why = "the condition for consuming can no longer be met";
-                return Err(Error::new(ErrorKind::Closed, "consume", why));
+                return Err(Error::new(postrider_core::ErrorKind::Closed, "consume", why));
             }
             let consumer = opener.consume(options).await?;
             state.send_replace(State::Running);

@@ -83,6 +83,7 @@ impl HandlerRunner {
     }
 
     /// For a pattern that waits for the end of an outage itself.
+    #[cfg(feature = "routing")]
     pub(crate) fn obstacles(&self) -> &Obstacles {
         self.obstacles.get_or_init(Obstacles::default)
     }

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
+    codec::Own,
     message::derived_id,
     store::{Changes, ItemChange, Store, Tenant, kinds::IDEMPOTENCY_KEY},
 };
@@ -38,7 +39,7 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
-        rmp_serde::from_slice(&BASE64.decode(text).ok()?).ok()
+        rmp_serde::from_slice(&BASE64.decode(text).ok()?).ok().map(|Own(progress)| progress)
     }
 
     pub(super) fn to_text(&self) -> Option<String> {

@@ -46,6 +46,7 @@ pub(crate) enum State {
     #[default]
     Running,
     /// Waiting for a condition before consuming.
+    #[cfg_attr(not(feature = "routing"), expect(dead_code, reason = "only routers wait"))]
     Held,
     Ended(Option<Arc<Error>>),
 }
@@ -108,6 +109,7 @@ impl StopReport {
         }
     }
 
+    #[cfg(feature = "routing")]
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.finished += other.finished;
         self.released += other.released;
@@ -174,6 +176,7 @@ impl Running {
         !matches!(*self.gauge.state.borrow(), State::Ended(_))
     }
 
+    #[cfg(feature = "routing")]
     pub(crate) fn is_held(&self) -> bool {
         matches!(*self.gauge.state.borrow(), State::Held)
     }

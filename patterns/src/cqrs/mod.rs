@@ -35,8 +35,7 @@
 //!
 //! # Further options
 //!
-//! `Postrider::command_bus` and `Postrider::query_bus` return the client's buses. `ServiceBuilder::command_server` and
-//! `ServiceBuilder::query_server` change the servers.
+//! `ServiceBuilder::command_server` and `ServiceBuilder::query_server` change the servers.
 //!
 //! - A **command** changes one aggregate, for example a user. [`RpcServer::commands`](crate::RpcServer::commands)
 //!   creates a server for commands, and a [`CommandBus`] sends them. A repeated command has no second effect.
@@ -49,7 +48,7 @@
 //! # Example: a command without the client
 //!
 //! ```
-//! use postrider::{CommandBus, Context, Request, RpcServer};
+//! use postrider::{Context, Request, RpcServer, cqrs::CommandBus};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]

@@ -96,6 +96,7 @@ impl DeadMessage {
     ///
     /// - `postrider-derived-id` has the [ID](Self::id) of a dead letter without a message ID
     /// - `postrider-body` has the [body](Self::readable_body) in its field `json`, if it is valid
+    #[doc(hidden)]
     #[must_use]
     pub fn annotated(&self) -> impl Serialize + use<> {
         let mut fixture = Fixture::from(self.clone());

@@ -126,6 +126,7 @@ impl DeadMessage {
     }
 
     /// Returns one line of the body: around `text` if it [contains](Self::contains) that, or else the beginning of the payload.
+    #[doc(hidden)]
     #[must_use]
     pub fn preview(&self, text: &str) -> String {
         search::preview(&self.body_text(), text)

@@ -88,6 +88,7 @@ pub enum StreamError {
 }
 
 impl StreamError {
+    #[cfg(feature = "streaming")]
     pub(crate) fn io(what: impl Into<String>, source: io::Error) -> Self {
         Self::Io { what: what.into(), source }
     }

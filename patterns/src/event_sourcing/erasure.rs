@@ -13,7 +13,7 @@ use super::{
 use crate::{
     background::Conflicts,
     store::{
-        Changes, EventRecord, ItemChange, StoreFeature,
+        Changes, EventRecord, ItemChange,
         kinds::{ERASURE, SNAPSHOT, VIEW},
     },
     work_queue::waiting_commands,
@@ -46,15 +46,9 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// # Errors
     ///
-    /// [`Unsupported`](ErrorKind::Unsupported) if the store lacks [`StoreFeature::ErasedStreams`], and the errors of
-    /// [`Store::commit`](crate::Store::commit).
+    /// The errors of [`Store::commit`](crate::Store::commit).
     pub async fn erase(&self, id: &str, also: Changes) -> Result<()> {
         let stream = A::stream(id);
-        if !self.store.supports(StoreFeature::ErasedStreams) {
-            let reason = "this store cannot delete events; nothing was erased";
-            let error = Error::new(ErrorKind::Unsupported, "erase", reason);
-            return Err(error.with_context("stream", stream));
-        }
         let definitions = Definition::read_all(&*self.store).await?;
         let rows = self.views.iter().map(|view| ItemChange::delete(&view.kind, id));
         let changes = rows.fold(also, Changes::item).item(ItemChange::delete(SNAPSHOT, &*stream));

@@ -1,14 +1,14 @@
 //! Handles a request, message or task once, even if it is delivered several times.
 //!
-//! An [`IdempotencyStore`] records which keys are being handled and which are done. It is used by
+//! Postrider records which keys are being handled and which are done, for
 //!
 //! - [RPC servers](crate::RpcServer), which return the stored reply to a repeated
 //!   request,
 //! - the middleware [`Deduplicate`](crate::Deduplicate),
 //! - workers, for [unique tasks](crate::SubmitOptions::unique()).
 //!
-//! Each of them has an [`InMemoryIdempotencyStore`] by default. A
-//! [`DurableIdempotencyStore`] keeps keys over a restart.
+//! They keep their keys in the store of their service. To change the limits, give them a [`DurableIdempotencyStore`] or an
+//! [`InMemoryIdempotencyStore`].
 //!
 //! # Example: keep more replies
 //!
@@ -66,6 +66,7 @@ use crate::{
 /// A handler claims a key, runs, and then completes or releases it. While it runs, it claims the
 /// key again every 3 seconds, which extends its lease. After a crash the lease expires, and
 /// another handler can claim the key.
+#[doc(hidden)]
 #[async_trait]
 pub trait IdempotencyStore: fmt::Debug + Send + Sync + 'static {
     /// Claims a key for the duration of `lease`, if it is free. The owner of a claim can claim the
@@ -139,6 +140,7 @@ pub(crate) fn of_tenant(
 }
 
 /// A key, and the handler that claims it.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Claim {
@@ -169,6 +171,7 @@ impl Claim {
 }
 
 /// The result of [`IdempotencyStore::claim`].
+#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum ClaimStatus {
@@ -183,6 +186,7 @@ pub enum ClaimStatus {
 }
 
 /// The result of [`IdempotencyStore::withdraw`]. It is the same if a request is withdrawn again.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Withdrawal {
@@ -200,6 +204,7 @@ pub enum Withdrawal {
 
 /// A hash that identifies a request, message or task. Clients choose keys of any length; stores
 /// keep only these 16 bytes.
+#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey(Uuid);
 
@@ -219,6 +224,7 @@ impl IdempotencyKey {
 }
 
 /// The reply to a request, to be sent again.
+#[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StoredReply {

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::{Claim, KeyState, StoredReply, key_state::KeyResult};
 use crate::{
+    codec::Own,
     error::HandlerError,
     store::{Changes, Expected, Item, ItemChange, Tenant, Tenants, encode, kinds::IDEMPOTENCY_KEY},
 };
@@ -72,8 +73,16 @@ impl StoredKey {
 
     /// Takes the contents of the item. `tenants` is only asked if other tenants alone have used the key.
     pub(super) async fn load(&mut self, item: Item, tenants: &Tenants) -> Result<(), HandlerError> {
-        let Record { owner, leased_until, leased_at, result, tenant, expires, others, is_atomic } =
-            rmp_serde::from_slice(&item.data)?;
+        let Own(Record {
+            owner,
+            leased_until,
+            leased_at,
+            result,
+            tenant,
+            expires,
+            others,
+            is_atomic,
+        }) = rmp_serde::from_slice(&item.data)?;
         self.entries = others;
         let state = KeyState { owner, leased_until, leased_at, result, is_atomic };
         self.entries.insert(0, Entry { tenant, state, expires });

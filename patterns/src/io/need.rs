@@ -63,7 +63,9 @@ impl Need {
         Self::new("receiving published results", &[TemporaryQueues, Bindings]);
     pub(crate) const STANDBY: Self = Self::new("a standby queue", RETAINED_BROADCASTS);
 
+    #[cfg(feature = "routing")]
     pub(crate) const ROUTING: Self = Self::declaring("routing", DEAD_LETTERS);
+    #[cfg(feature = "routing")]
     pub(crate) const AGGREGATOR: Self =
         Self::declaring("an aggregator", &[DeadLettering, LengthLimits, SingleActiveConsumers]);
 
@@ -74,7 +76,9 @@ impl Need {
     /// All steps of a requested saga are calls.
     pub(crate) const SAGA_REQUESTS: Self =
         Self { pattern: "accepting sagas", to_declare: DEAD_LETTERS, ..Self::SAGA_CALLS };
+    #[cfg(feature = "streaming")]
     pub(crate) const STREAM_SENDER: Self = Self::new("a stream sender", &[TemporaryQueues]);
+    #[cfg(feature = "streaming")]
     pub(crate) const STREAM_RECEIVER: Self = Self::new("a stream receiver", &[TemporaryQueues]);
     pub(crate) const DISCOVERY: Self = Self::new("discovery", BROADCASTS);
     pub(crate) const CONFIGURATION: Self = Self::new("configuration", RETAINED_BROADCASTS);

@@ -177,7 +177,11 @@ impl Naming {
     pub const fn dead_letter_max_bytes(&self) -> u64 {
         self.dead_letter_max_bytes
     }
+}
 
+/// The names, for the patterns and our tools.
+#[doc(hidden)]
+impl Naming {
     /// The queue of the requests to `service`.
     #[must_use]
     pub fn rpc_queue(&self, service: &str) -> String {

@@ -137,6 +137,7 @@ impl Fleet {
 
     /// Returns only the problems in the [store](Self::store), including its outage. This works while the broker is down.
     /// Cancellation safe.
+    #[doc(hidden)]
     pub async fn survey_store(&self) -> Vec<FleetProblem> {
         let Some(store) = &self.store else { return Vec::new() };
         store_problems::read(store, &self.link, self.timeout.saturating_mul(2)).await

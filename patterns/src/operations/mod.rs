@@ -71,7 +71,6 @@ pub use self::{
     attached::Attached,
     change_log::{ChangeLog, ChangeRecord},
     changed_subjects::ChangedSubjects,
-    explain::explain,
     fleet::{Fleet, PauseReport},
     overview::{Edge, FleetProblem, Overview, PartOverview, QueueOverview, ServiceOverview},
     reconciliation::{Disagreement, DisagreementKind, Reconciliation},
@@ -83,10 +82,10 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{
     due::DueWork,
+    explain::explain,
     moments::{future_time, past_time, run_time},
     projection_catalog::{ProjectionCatalog, ProjectionKind, RowPage, ShownRow},
     proposal::{ParkedSelection, Proposal},
 };
 #[doc(hidden)]
-pub use crate::codec::numbers::exact_json;
-pub use crate::service::command_line::shell_word;
+pub use crate::{codec::numbers::exact_json, service::command_line::shell_word};

@@ -83,6 +83,7 @@ impl Reconciliation {
     }
 
     /// Makes a repair add the tasks and sagas that it changes to `changed`.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_changed(mut self, changed: &ChangedSubjects) -> Self {
         self.changed = Some(changed.clone());

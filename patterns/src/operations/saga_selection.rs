@@ -132,6 +132,7 @@ impl SagaSelection {
     /// # Errors
     ///
     /// See [`SagaClient`].
+    #[doc(hidden)]
     pub async fn changeable(mut self, repair: &SagaRepair) -> Result<Self> {
         for members in mem::take(&mut self.members).chunks(CONCURRENCY) {
             let reads: Vec<_> =
@@ -151,6 +152,7 @@ impl SagaSelection {
     }
 
     /// The sagas that [`changeable`](Self::changeable) has left out, because they would refuse the repair.
+    #[doc(hidden)]
     #[must_use]
     pub fn refusing(&self) -> &[Skipped] {
         &self.refusing

@@ -1,9 +1,8 @@
 //! Decides which relay publishes which messages.
 //!
-//! Each tenant has a lease. The common lease, which is the only one of relays that know no tenants, covers the messages
-//! without a tenant. Such a relay publishes everything, so all others wait while it has that lease.
+//! Each tenant has a lease. The common lease covers the messages without a tenant.
 
-use std::{collections::BTreeMap, future::pending, pin::pin, time::Duration};
+use std::{collections::BTreeMap, future::pending, iter, pin::pin, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use postrider_core::Result;
@@ -12,14 +11,13 @@ use tokio::{
     time::{sleep, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
-use uuid::{Builder, Uuid, Version};
 
 use super::{
     session::{Link, Session, Until},
     survey::{Reports, Survey},
 };
 use crate::store::{
-    ABSENT_AFTER, Board, Lease, Reporter, StoreFeature, Tenant, Tenants,
+    ABSENT_AFTER, Board, Lease, Reporter, Tenant, Tenants,
     kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
     needs_polling,
 };
@@ -30,8 +28,8 @@ const LOOKS_PER_LEASE: u32 = 4;
 /// How long a relay without a connection leaves its leases to the others.
 const TURN_OF_OTHERS: Duration = Duration::from_secs(2);
 
-/// How often a relay without the common lease checks its owner.
-const OWNER_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a survey that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The minimum pause between surveys, and the pause relative to the time that one takes.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,21 +49,15 @@ pub(super) struct Leader {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Role {
     has_common_lease: bool,
-    /// Whether a relay that knows tenants had the common lease at the last check.
-    may_publish: bool,
+
     /// Whether messages without a tenant may be for another virtual host. `None` before the first survey.
     has_rival: Option<bool>,
 }
 
 impl Role {
     fn tenants(self, own: &Tenant) -> Vec<Tenant> {
-        match self {
-            Self { has_common_lease: true, has_rival: Some(false), .. } => {
-                vec![own.clone(), Tenant::default()]
-            }
-            _ if self.has_common_lease || self.may_publish => vec![own.clone()],
-            _ => Vec::new(),
-        }
+        let is_for_all = self.has_common_lease && self.has_rival == Some(false);
+        iter::once(own.clone()).chain(is_for_all.then(Tenant::default)).collect()
     }
 }
 
@@ -73,10 +65,7 @@ impl Leader {
     pub(super) fn new(link: Link, tenant: Tenant, lease_time: Duration) -> Self {
         let Link { store, env, .. } = &link;
         let own = Lease::new(store, env, lease_kind(&tenant), lease_time);
-        let mut common = Lease::new(store, env, OUTBOX_RELAY, lease_time);
-        if store.supports(StoreFeature::Tenants) {
-            common = common.owned_by(mark(env.new_id()));
-        }
+        let common = Lease::new(store, env, OUTBOX_RELAY, lease_time);
         Self { link, tenant, lease_time, own, common }
     }
 
@@ -96,12 +85,7 @@ impl Leader {
     }
 
     async fn compete(&self, stop: &CancellationToken) -> Result<()> {
-        let ended = if self.link.store.supports(StoreFeature::Tenants) {
-            self.own.run(stop, || self.lead(stop)).await
-        } else {
-            self.common.run(stop, || self.session(vec![Tenant::default()], stop)).await
-        };
-        ended.unwrap_or(Ok(()))
+        self.own.run(stop, || self.lead(stop)).await.unwrap_or(Ok(()))
     }
 
     /// Ends when the connection has been lost for about the time of a lease. Another process may still reach the broker.
@@ -118,19 +102,15 @@ impl Leader {
 
     /// Publishes what can be published now, unless another relay is active.
     pub(super) async fn flush(&self) -> Result<()> {
-        let Link { store, env, .. } = &self.link;
-        let has_tenants = store.supports(StoreFeature::Tenants);
         let mut tenants = vec![self.tenant.clone()];
-        if has_tenants && !self.own.try_once().await? {
+        if !self.own.try_once().await? {
             return Ok(());
         }
         if self.common.try_once().await? {
             tenants.extend(self.survey().await?.rival.is_none().then(Tenant::default));
-        } else if !has_tenants || !self.is_common_owner_marked().await? {
-            return Ok(());
         }
         // The leases are not renewed, so the last confirms must arrive before they end.
-        let end = env.deadline(self.lease_time / 2);
+        let end = self.link.env.deadline(self.lease_time / 2);
         let session = Session::new(&self.link, tenants).run(Until::Idle);
         timeout_at(end, session).await.unwrap_or(Ok(()))
     }
@@ -139,9 +119,7 @@ impl Leader {
     pub(super) async fn release(&self) {
         // In this order, the next relay of this tenant gets both.
         self.common.release().await;
-        if self.link.store.supports(StoreFeature::Tenants) {
-            self.own.release().await;
-        }
+        self.own.release().await;
     }
 
     async fn session(&self, tenants: Vec<Tenant>, stop: &CancellationToken) -> Result<()> {
@@ -151,42 +129,32 @@ impl Leader {
     /// Runs while this relay has the lease of its tenant.
     async fn lead(&self, stop: &CancellationToken) -> Result<()> {
         let role = watch::Sender::new(Role::default());
-        let own = self.follow(&role, stop, |role| role.tenants(&self.tenant));
+        let own = self.follow(&role, stop);
         tokio::select! {
             biased;
-            _ = async { tokio::join!(self.keep_common_lease(&role), self.watch_common_owner(&role)) } => Ok(()),
+            () = self.keep_common_lease(&role) => Ok(()),
             ended = async { tokio::try_join!(own, self.watch_others(&role, stop)) } => ended.map(drop),
         }
     }
 
     /// Runs a session for the tenants that the role allows, and a new one when they change.
-    async fn follow(
-        &self,
-        role: &watch::Sender<Role>,
-        stop: &CancellationToken,
-        tenants_of: impl Fn(Role) -> Vec<Tenant>,
-    ) -> Result<()> {
+    async fn follow(&self, role: &watch::Sender<Role>, stop: &CancellationToken) -> Result<()> {
         let mut role = role.subscribe();
         while !stop.is_cancelled() {
-            let (tenants, end) = (tenants_of(*role.borrow()), stop.child_token());
-            let mut session = pin!(async {
-                if tenants.is_empty() {
-                    end.cancelled().await;
-                    return Ok(());
-                }
-                self.session(tenants.clone(), &end).await
-            });
+            let tenants = role.borrow().tenants(&self.tenant);
+            let end = stop.child_token();
+            let mut session = pin!(self.session(tenants.clone(), &end));
             let changed = async {
-                let next = role.wait_for(|role| tenants_of(*role) != tenants).await;
-                next.map(|role| tenants_of(*role)).unwrap_or_default()
+                let next = role.wait_for(|role| role.tenants(&self.tenant) != tenants).await;
+                next.map(|role| *role).unwrap_or_default()
             };
             let next = tokio::select! {
                 biased;
                 ended = &mut session => return ended,
                 next = changed => next,
             };
-            // Without tenants, another relay may be publishing the same messages, so the session is dropped.
-            if !next.is_empty() {
+            // After the loss of the common lease, another relay may be publishing the same messages, so the session is dropped.
+            if next.has_common_lease {
                 end.cancel();
                 session.await?;
             }
@@ -204,27 +172,10 @@ impl Leader {
         }
         let hold = || async {
             let _held = Held(role);
-            role.send_modify(|role| (role.has_common_lease, role.may_publish) = (true, false));
+            role.send_modify(|role| role.has_common_lease = true);
             pending::<()>().await;
         };
         self.common.run(&CancellationToken::new(), hold).await;
-    }
-
-    async fn watch_common_owner(&self, role: &watch::Sender<Role>) {
-        let mut changes = role.subscribe();
-        loop {
-            let _open = changes.wait_for(|role| !role.has_common_lease).await.is_ok();
-            // The lease itself reports errors of the store.
-            if let Ok(is_marked) = self.is_common_owner_marked().await {
-                role.send_modify(|role| role.may_publish = is_marked);
-            }
-            sleep(OWNER_INTERVAL).await;
-        }
-    }
-
-    async fn is_common_owner_marked(&self) -> Result<bool> {
-        let lease = self.link.store.item(OUTBOX_RELAY, "").await?;
-        Ok(lease.and_then(|lease| lease.owner).is_some_and(is_marked))
     }
 
     async fn survey(&self) -> Result<Survey> {
@@ -257,7 +208,7 @@ impl Leader {
                     for tenant in adoptable.iter().filter(|tenant| earlier.contains(*tenant)) {
                         adopted.entry(tenant.clone()).or_insert_with(|| {
                             let end = stop.child_token();
-                            sessions.push(self.adopt(tenant.clone(), role, end.clone()));
+                            sessions.push(self.adopt(tenant.clone(), end.clone()));
                             end.drop_guard()
                         });
                     }
@@ -279,7 +230,7 @@ impl Leader {
         loop {
             let start = env.now();
             let Some(survey) = reporter.check(self.survey().await) else {
-                sleep(OWNER_INTERVAL).await;
+                sleep(RETRY_INTERVAL).await;
                 continue;
             };
             role.send_modify(|role| role.has_rival = Some(survey.rival.is_some()));
@@ -287,7 +238,7 @@ impl Leader {
             let is_quiet =
                 survey.adoptable.is_empty() && survey.rival.is_none() && !reports.is_pending();
             surveys.send_replace(survey);
-            let took = (env.now() - start).min(OWNER_INTERVAL);
+            let took = (env.now() - start).min(RETRY_INTERVAL);
             sleep(SURVEY_INTERVAL.max(took * SURVEY_PAUSE_FACTOR)).await;
             if is_quiet {
                 // A store in memory needs no polling, which would slow down tests on virtual time.
@@ -297,20 +248,14 @@ impl Leader {
         }
     }
 
-    async fn adopt(
-        &self,
-        tenant: Tenant,
-        role: &watch::Sender<Role>,
-        end: CancellationToken,
-    ) -> Result<()> {
+    async fn adopt(&self, tenant: Tenant, end: CancellationToken) -> Result<()> {
         tracing::info!(
             tenant = tenant.as_str(),
             "publishing the outbox of a prefix without a relay"
         );
         let lease =
             Lease::new(&self.link.store, &self.link.env, lease_kind(&tenant), self.lease_time);
-        let tenants_of = |role: Role| Role { has_rival: None, ..role }.tenants(&tenant);
-        let ended = lease.run(&end, || self.follow(role, &end, tenants_of)).await;
+        let ended = lease.run(&end, || self.session(vec![tenant.clone()], &end)).await;
         lease.release().await;
         ended.unwrap_or(Ok(()))
     }
@@ -318,13 +263,4 @@ impl Leader {
 
 pub(super) fn lease_kind(tenant: &Tenant) -> String {
     format!("{TENANT_RELAY}{tenant}")
-}
-
-pub(super) fn is_marked(owner: Uuid) -> bool {
-    owner == mark(owner)
-}
-
-/// Marks the owner of a lease as a relay that knows tenants. Other owners have the version 7.
-fn mark(owner: Uuid) -> Uuid {
-    Builder::from_bytes(owner.into_bytes()).with_version(Version::Custom).into_uuid()
 }

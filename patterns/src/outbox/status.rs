@@ -5,23 +5,19 @@ use postrider_core::{Message, Result};
 use serde::Serialize;
 use uuid::Uuid;
 
-use super::leader::{is_marked, lease_kind};
+use super::leader::lease_kind;
 use crate::store::{
-    Backlog, Lease, OutboxMessage, OutboxQuery, Store, StoreFeature, Tenant,
+    Backlog, Lease, OutboxMessage, OutboxQuery, Store, Tenant,
     kinds::{OUTBOX_RELAY, UNPUBLISHED_MESSAGE},
     outbox_backlog,
 };
 use crate::work_queue::oldest_unmerged;
 
-/// The number of messages that are read at once from a store that cannot count them, and the most that are counted.
-const PAGE: usize = 1_000;
-const MAX_READ: u64 = 10_000;
-
 /// What waits in an outbox, and whether a relay works on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct OutboxStatus {
-    /// The number of messages that wait for a relay. It ends at 10,000 in a store without [`StoreFeature::Tenants`].
+    /// The number of messages that wait for a relay.
     pub waiting: u64,
     /// The ID of the first of them.
     pub oldest_id: Option<u64>,
@@ -53,6 +49,7 @@ impl OutboxStatus {
     }
 
     /// Returns when a waiting message was created, as [`oldest_at`](Self::oldest_at).
+    #[doc(hidden)]
     #[must_use]
     pub fn created_at(message: &Message) -> Option<DateTime<Utc>> {
         message.timestamp.or_else(|| {
@@ -65,11 +62,6 @@ impl OutboxStatus {
     async fn read_selected(store: &dyn Store, only: Option<&Tenant>) -> Result<Self> {
         let common = store.item(OUTBOX_RELAY, "").await?;
         let common = common.filter(|lease| Lease::is_held(lease, store.timestamp()));
-        if !store.supports(StoreFeature::Tenants) {
-            let (waiting, oldest) = (count_by_reading(store).await?, store.messages(0, 1).await?);
-            let unpublished = store.count_items(UNPUBLISHED_MESSAGE).await?;
-            return Ok(Self::new(waiting, oldest.first(), common.is_some(), unpublished));
-        }
         let selected = |mut backlogs: Vec<Backlog>| {
             let is_selected = |it: &Tenant| it.is_none() || only.is_none_or(|only| only == it);
             backlogs.retain(|backlog| is_selected(&backlog.lane.tenant));
@@ -79,10 +71,9 @@ impl OutboxStatus {
         let (waiting, tenants) = selected(outbox_backlog(store).await?);
         let (unpublished, _) = selected(store.backlog(UNPUBLISHED_MESSAGE).await?);
         let oldest = store.outbox(&OutboxQuery::new(tenants.clone(), 1)).await?.pop();
-        // A relay whose store does not support tenants publishes the messages of all tenants.
-        let is_for_all = common.as_ref().and_then(|it| it.owner).is_some_and(|it| !is_marked(it));
+
         let mut has_relay = common.is_some() || !tenants.is_empty();
-        for tenant in tenants.iter().filter(|_| !is_for_all) {
+        for tenant in &tenants {
             has_relay &= if tenant.is_none() {
                 common.is_some()
             } else {
@@ -108,17 +99,5 @@ impl OutboxStatus {
         let envelope = oldest.and_then(|oldest| oldest.envelope().ok());
         let oldest_at = envelope.and_then(|envelope| Self::created_at(&envelope.message));
         Self { waiting, oldest_id: oldest.map(|it| it.id), oldest_at, has_relay, unpublished }
-    }
-}
-
-async fn count_by_reading(store: &dyn Store) -> Result<u64> {
-    let (mut count, mut after) = (0, 0);
-    loop {
-        let page = store.messages(after, PAGE).await?;
-        count += page.len() as u64;
-        match page.last() {
-            Some(last) if page.len() == PAGE && count < MAX_READ => after = last.id,
-            _ => return Ok(count),
-        }
     }
 }

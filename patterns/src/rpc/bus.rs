@@ -165,13 +165,13 @@ impl Format {
             return Err(self.codec.decode_error("the request is not a map"));
         }
         match self.bus {
-            None => self.codec.parse(body),
+            None => self.codec.parse_own(body),
             Some(Bus::Commands) => {
-                let head: CommandHead<'_> = self.codec.parse(body)?;
+                let head: CommandHead<'_> = self.codec.parse_own(body)?;
                 Ok(RequestHead { method: head.command_type, command_id: Some(head.command_id) })
             }
             Some(Bus::Queries) => {
-                let head: QueryHead<'_> = self.codec.parse(body)?;
+                let head: QueryHead<'_> = self.codec.parse_own(body)?;
                 Ok(RequestHead { method: head.query_type, command_id: None })
             }
         }
@@ -221,7 +221,7 @@ pub(super) fn decode_reply<R: DeserializeOwned>(
     limits: Limits,
 ) -> Result<R, RpcError> {
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-    let head: ReplyHead = codec.read(&message.body, limits)?;
+    let head: ReplyHead = codec.read_own(&message.body, limits)?;
     if head.success {
         return Ok(REPLY.read(codec, limits, &message.body)?);
     }

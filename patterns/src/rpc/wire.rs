@@ -141,7 +141,7 @@ pub(super) fn decode_reply<R: DeserializeOwned>(
         codec => codec?,
     };
     let body = codec.unpack(&message.body, limits)?;
-    let head: ReplyHead<'_> = codec.parse(&body)?;
+    let head: ReplyHead<'_> = codec.parse_own(&body)?;
     match &*head.status {
         "success" => Ok(REPLY.read(codec, limits, &body)?),
         "error" => {

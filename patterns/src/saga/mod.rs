@@ -169,6 +169,7 @@ mod worker;
 
 #[doc(hidden)]
 pub use self::{client::within_handler, format::InputFingerprint, worker::StepCommit};
+// For the testkit.
 pub(crate) use self::{
     client::{Descendant, Roots},
     engine::{Command, Ruling, judge},
@@ -178,15 +179,19 @@ pub use self::{
     client::{
         SagaClient, SagaCounts, SagaDetails, SagaFilter, SagaPage, SagaQuery, SagaRef, SagaTrouble,
     },
-    engine::Execution,
     format::{
-        Action, Call, Cause, Effect, FailedAttempts, JournalEntry, Outcome, Payload, Progress,
+        Action, Call, Cause, Effect, FailedAttempts, JournalEntry, Outcome, Payload,
         SagaCompensated, SagaCompleted, SagaInfo, SagaStarted, SagaStatus, SagaStuck, StepId,
-        StepProgress, StepRequest, StepStatus,
+        StepRequest,
     },
     function::{
         Attempt, Forward, Saga, SagaFunction, SagaId, SagaInput, SagaOf, SagaWithStatus, Signal,
         SignalReply, Step, StepClosure, StuckReason, TaskStep,
     },
     worker::{RunningSagas, Sagas, SagasHandle},
+};
+#[doc(hidden)]
+pub use self::{
+    engine::Execution,
+    format::{Progress, StepProgress, StepStatus},
 };

@@ -18,7 +18,7 @@ use crate::{
     error::PublishError,
     message::random_id,
     store::{
-        Changes, Expected, Item, ItemChange, ItemQuery, MAX_KEY_BYTES, Store, StoreFeature, Tenant,
+        Changes, Expected, Item, ItemChange, ItemQuery, MAX_KEY_BYTES, Store, Tenant,
         kinds::{RUN_TIME_SCHEDULE, SCHEDULE},
         with_clock_of, with_run_time_schedules,
     },
@@ -68,6 +68,7 @@ impl Schedules {
     /// # Errors
     ///
     /// See [`Schedules`].
+    #[doc(hidden)]
     pub async fn list_all(store: &Arc<dyn Store>) -> Result<Vec<ScheduleInfo>> {
         let mut tenants = BTreeMap::<Tenant, Vec<Item>>::new();
         for item in store.items(&ItemQuery::new(SCHEDULE, usize::MAX)).await? {
@@ -116,6 +117,7 @@ impl Schedules {
     /// # Errors
     ///
     /// See [`Schedules`].
+    #[doc(hidden)]
     pub async fn run_time_tenants(store: &Arc<dyn Store>) -> Result<Vec<Tenant>> {
         with_run_time_schedules(&**store).await
     }
@@ -130,7 +132,7 @@ impl Schedules {
     /// # Errors
     ///
     /// [`ErrorKind::Invalid`] for a mistake in the schedule or the options, [`ErrorKind::Rejected`] if a program defines a
-    /// schedule of that name, and [`ErrorKind::Unsupported`] for a store without [`StoreFeature::Tenants`]. Otherwise see
+    /// schedule of that name. Otherwise see
     /// [`Schedules`].
     pub async fn set<T: Task>(
         &self,
@@ -177,10 +179,6 @@ impl Schedules {
         let checked = Schedule::check_stored(name, stored).map_err(|why| {
             Error::new(ErrorKind::Invalid, "set", why).with_context("schedule", name)
         })?;
-        if !self.store.supports(StoreFeature::Tenants) {
-            let why = "schedules that are set at run time need a store with the feature Tenants";
-            return Err(self.refusal(ErrorKind::Unsupported, "set", name, why));
-        }
         if self.defined(name).await?.is_some() {
             let why = "a program defines a schedule of this name; choose another one, or remove that first";
             return Err(self.refusal(ErrorKind::Rejected, "set", name, why));

@@ -47,6 +47,7 @@ pub struct ScheduleInfo {
 
 impl ScheduleInfo {
     /// Describes what an operator should know besides the state and the runs. The [`problem`](Self::problem) is first.
+    #[doc(hidden)]
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::from_iter(self.problem.clone());

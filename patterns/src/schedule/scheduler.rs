@@ -20,7 +20,7 @@ use crate::{
         StopReport,
     },
     outbox::{Hold, OutboxRelay},
-    store::{Store, StoreFeature, Tenant, Use, admit, with_clock_of},
+    store::{Store, Tenant, Use, admit, with_clock_of},
 };
 
 /// A store that takes longer does not delay the start.
@@ -62,7 +62,7 @@ impl Scheduler {
     }
 
     /// Also commits the ticks of all schedules of the tenant that are [set at run time](Schedules::set), whichever program has
-    /// set them. The store needs the feature [`Tenants`](StoreFeature::Tenants). Default: it does not.
+    /// set them. Default: it does not.
     pub const fn run_time_schedules(mut self) -> Self {
         self.has_run_time_schedules = true;
         self
@@ -81,10 +81,6 @@ impl Scheduler {
     }
 
     fn check(&self, transport: &Arc<dyn Transport>) -> Result<Vec<Checked>> {
-        if self.has_run_time_schedules && !self.store.supports(StoreFeature::Tenants) {
-            let reason = "schedules that are set at run time need a store with the feature Tenants";
-            return Err(Error::new(ErrorKind::Unsupported, "start", reason));
-        }
         let mut names = HashSet::new();
         let check = |schedule: &Schedule| {
             let checked = schedule

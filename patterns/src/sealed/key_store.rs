@@ -10,9 +10,7 @@ use super::{
     root_keys::Keys,
     value::{SubjectHash, hash_of},
 };
-use crate::store::{
-    Changes, Expected, Item, ItemChange, ItemQuery, Store, StoreFeature, kinds::SUBJECT_KEY,
-};
+use crate::store::{Changes, Expected, Item, ItemChange, ItemQuery, Store, kinds::SUBJECT_KEY};
 
 const PAGE: usize = 500;
 
@@ -187,11 +185,7 @@ impl KeyStore {
 
     /// SQLite overwrites free pages and empties its log in a commit that erases a stream, even an absent one.
     async fn commit_without_traces(&self, changes: Changes) -> Result<()> {
-        match self.store.supports(StoreFeature::ErasedStreams) {
-            true => self.store.commit(changes.erase_stream(SUBJECT_KEY)).await,
-            false if changes.is_empty() => Ok(()),
-            false => self.store.commit(changes).await,
-        }
+        self.store.commit(changes.erase_stream(SUBJECT_KEY)).await
     }
 }
 

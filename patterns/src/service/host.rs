@@ -16,12 +16,10 @@ use crate::{
     event_sourcing::Projection,
     outbox::OutboxRelay,
     pubsub::{EventBus, Subscription},
-    routing::{Aggregator, Router, Splitter},
     rpc::RpcServer,
     saga::{RunningSagas, Sagas},
     schedule::Scheduler,
     store::Store,
-    streaming::StreamReceiver,
     work_queue::Worker,
 };
 
@@ -88,26 +86,6 @@ impl Service {
     /// Adds an RPC server, named `rpc {service}`.
     pub fn rpc(self, server: RpcServer) -> Self {
         self.add(server)
-    }
-
-    /// Adds a router, named `router {queues}`.
-    pub fn router(self, router: Router) -> Self {
-        self.add(router)
-    }
-
-    /// Adds a splitter, named `splitter {queues}`.
-    pub fn splitter(self, splitter: Splitter) -> Self {
-        self.add(splitter)
-    }
-
-    /// Adds an aggregator, named `aggregator {queues}`.
-    pub fn aggregator(self, aggregator: Aggregator) -> Self {
-        self.add(aggregator)
-    }
-
-    /// Adds a stream receiver, named `streams {queue}`.
-    pub fn receiver(self, receiver: StreamReceiver) -> Self {
-        self.add(receiver)
     }
 
     /// Adds a relay of an outbox, named `outbox`.
@@ -177,8 +155,7 @@ impl Service {
     ///
     /// - The check fails twice in a row.
     /// - The check takes more than 8 seconds.
-    /// - Any other write has failed on a full disk in the last 15 seconds. If you wrap a store in your own type, forward
-    ///   [`Store::last_disk_full`](crate::Store::last_disk_full) for that.
+    /// - Any other write has failed on a full disk in the last 15 seconds.
     pub fn store(mut self, store: &Arc<dyn Store>) -> Self {
         self.parts.iter_mut().for_each(|part| part.set_default_store(store));
         self.stores.push(Arc::clone(store));
@@ -218,7 +195,7 @@ impl Service {
         self
     }
 
-    fn add(mut self, mut part: impl Part + 'static) -> Self {
+    pub(super) fn add(mut self, mut part: impl Part + 'static) -> Self {
         if let Some(store) = self.stores.first() {
             part.set_default_store(store);
         }

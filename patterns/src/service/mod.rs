@@ -89,6 +89,8 @@ mod patterns;
 mod plan;
 mod problems;
 pub(crate) mod remote;
+#[cfg(feature = "routing")]
+mod routing;
 mod running;
 mod sampling;
 mod shutdown;
@@ -96,6 +98,8 @@ mod signals;
 mod snapshot;
 mod start;
 mod stranded;
+#[cfg(feature = "streaming")]
+mod streaming;
 mod unattended;
 mod validation;
 

@@ -15,12 +15,10 @@ use crate::{
     event_sourcing::Projection,
     outbox::{HoldExtension, OutboxRelay},
     pubsub::{EventBus, Subscription},
-    routing::{Aggregator, Flow, Router, Splitter},
     rpc::RpcServer,
     saga::{RunningSagas, Sagas},
     schedule::{RunningScheduler, Scheduler},
     store::{Store, Tenant},
-    streaming::StreamReceiver,
     version::Tolerance,
     work_queue::Worker,
 };
@@ -50,34 +48,18 @@ macro_rules! consumers {
     )*};
 }
 
-const CALLERS_WAIT: &str = "its callers would time out, and its queue expires without a consumer";
+#[cfg(any(feature = "routing", feature = "streaming"))]
+pub(super) use consumers;
+
+pub(super) const CALLERS_WAIT: &str =
+    "its callers would time out, and its queue expires without a consumer";
 
 consumers! {
     Worker: |it: &Worker| format!("worker {}", it.queue()), None,
         fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) },
         fn stops_early(&self) -> bool { true };
     RpcServer: RpcServer::name, Some(CALLERS_WAIT);
-    StreamReceiver: |it: &StreamReceiver| format!("streams {}", it.service()), Some(CALLERS_WAIT);
-    Router: |it: &Router| format!("router {}", it.input().queue_names().join(", ")), None,
-        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
-    Splitter: |it: &Splitter| format!("splitter {}", it.input().queue_names().join(", ")), None,
-        fn set_default_store(&mut self, store: &Arc<dyn Store>) { self.set_default_store(store) };
-    Aggregator: |it: &Aggregator| format!("aggregator {}", it.input().queue_names().join(", ")),
-        Some("its open groups would time out without their remaining messages");
-}
 
-impl Started for Flow {
-    fn gauges(&self) -> Vec<Gauge> {
-        self.gauges()
-    }
-
-    fn stop(
-        self: Box<Self>,
-        deadline: Duration,
-        abort: &CancellationToken,
-    ) -> BoxFuture<'_, StopReport> {
-        Box::pin(self.stop_or(deadline, abort))
-    }
 }
 
 fn is_ephemeral((bus, subscription): &(EventBus, Subscription)) -> bool {

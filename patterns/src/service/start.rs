@@ -69,12 +69,16 @@ impl Service {
         let Some(service) = signals.first.run_until_cancelled(building).await else {
             return Ok(ServiceReport { parts: Vec::new(), unconfirmed: Vec::new() });
         };
-        // Boxed, because this future is part of that of `main`.
-        Box::pin(service?.start_until(&signals)).await?.obey(&signals).await
+        service?.start_until(&signals).await?.obey(&signals).await
     }
 
     /// After a signal, the result has only the parts that have started, and must be stopped.
-    pub(super) async fn start_until(mut self, signals: &Signals) -> Result<RunningService> {
+    pub(super) fn start_until(self, signals: &Signals) -> BoxFuture<'_, Result<RunningService>> {
+        // An `async fn` would be compiled again in each program, and would enlarge the future of `main`.
+        Box::pin(self.start_parts(signals))
+    }
+
+    async fn start_parts(mut self, signals: &Signals) -> Result<RunningService> {
         self.transport = Defaults::sharing_a_queue(&self.transport);
         let plan = self.plan()?;
         // No other service follows during a run until idle.

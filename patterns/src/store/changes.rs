@@ -34,7 +34,6 @@ pub struct Changes {
     /// New events, in order.
     pub events: Vec<EventRecord>,
     /// Streams to delete with all their events. Their next event has the version 1, and the positions are not used again.
-    /// A store without [`StoreFeature::ErasedStreams`](super::StoreFeature::ErasedStreams) ignores them.
     pub erased_streams: Vec<String>,
     /// New journal entries, in order.
     pub appends: Vec<Append>,
@@ -87,7 +86,7 @@ pub struct ItemChange {
     pub expected: Expected,
     /// The new contents. `None` deletes the item.
     pub data: Option<Bytes>,
-    /// From when on [`Store::claim`](super::Store::claim) returns the item. Default: never.
+    /// From when on [`Store::claim_in`](super::Store::claim_in) returns the item. Default: never.
     pub due: Option<DateTime<Utc>>,
     /// The owner, as if it had claimed the item. Default: none.
     pub owner: Option<Uuid>,

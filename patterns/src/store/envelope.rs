@@ -3,6 +3,8 @@ use std::time::Duration;
 use postrider_core::{Address, Envelope, Error, ErrorKind, Headers, Message, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::codec::Own;
+
 /// The fields of a stored [`Envelope`].
 #[derive(Deserialize)]
 struct StoredEnvelope {
@@ -44,10 +46,15 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(data: &[u8]) -> Result<T> {
-    rmp_serde::from_slice(data).map_err(|error| {
-        let reason = "the stored data is damaged, or uses features of a newer version of Postrider";
-        Error::new(ErrorKind::Invalid, "decode", reason).with_source(error)
-    })
+    match rmp_serde::from_slice(data) {
+        Ok(Own(value)) => Ok(value),
+        Err(error) => Err(damaged(error)),
+    }
+}
+
+fn damaged(error: rmp_serde::decode::Error) -> Error {
+    let reason = "the stored data is damaged, or uses features of a newer version of Postrider";
+    Error::new(ErrorKind::Invalid, "decode", reason).with_source(error)
 }
 
 #[cfg(test)]

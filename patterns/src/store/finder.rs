@@ -155,7 +155,7 @@ pub fn is_cursor(text: &str) -> bool {
 
 fn decode_cursor(text: &str) -> Option<Vec<Option<Position>>> {
     let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
-    let positions: Vec<Option<Position>> = rmp_serde::from_slice(&bytes).ok()?;
+    let positions: Vec<Option<Position>> = super::decode(&bytes).ok()?;
     // No key contains NUL, and PostgreSQL refuses it.
     positions.iter().flatten().all(|it| !it.key.contains('\0')).then_some(positions)
 }

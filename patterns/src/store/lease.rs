@@ -38,11 +38,6 @@ impl Lease {
         Self { store: Arc::clone(store), env, kind, owner, duration, reporter }
     }
 
-    pub(crate) const fn owned_by(mut self, owner: Uuid) -> Self {
-        self.owner = owner;
-        self
-    }
-
     pub(crate) const fn owner(&self) -> Uuid {
         self.owner
     }

@@ -31,8 +31,8 @@ impl OutboxMessage {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxQuery {
-    /// The messages must belong to one of these tenants.
-    pub tenants: Vec<Tenant>,
+    /// The messages must belong to one of these tenants. `None` selects those of all.
+    pub tenants: Option<Vec<Tenant>>,
     /// The key of the messages. Default: any.
     pub key: Option<String>,
     /// Messages with these keys are not selected. Default: none.
@@ -46,7 +46,13 @@ pub struct OutboxQuery {
 impl OutboxQuery {
     /// Selects the first `max` messages of these tenants.
     pub fn new(tenants: impl Into<Vec<Tenant>>, max: usize) -> Self {
-        Self { tenants: tenants.into(), key: None, except_keys: Vec::new(), after: 0, max }
+        Self { tenants: Some(tenants.into()), ..Self::all(max) }
+    }
+
+    /// Selects the first `max` messages of all tenants.
+    #[must_use]
+    pub const fn all(max: usize) -> Self {
+        Self { tenants: None, key: None, except_keys: Vec::new(), after: 0, max }
     }
 
     /// Sets [`key`](Self::key).
@@ -70,8 +76,9 @@ impl OutboxQuery {
         self
     }
 
-    pub(super) fn selects_key(&self, key: &str) -> bool {
-        self.key.as_ref().is_none_or(|selected| selected == key)
+    pub(super) fn selects(&self, tenant: &Tenant, key: &str) -> bool {
+        self.tenants.as_ref().is_none_or(|tenants| tenants.contains(tenant))
+            && self.key.as_ref().is_none_or(|selected| selected == key)
             && !self.except_keys.iter().any(|except| except == key)
     }
 }

@@ -7,7 +7,7 @@
 //! - **Journals** are append-only lists of entries. Each entry has a number, so that only one of two concurrent writers
 //!   succeeds.
 //! - **Items** have a kind, a key and a version. An item with a due time is work for
-//!   [`Store::claim`]: it returns items that are due, and each of them to one caller only.
+//!   [`Store::claim_in`]: it returns items that are due, and each of them to one caller only.
 //! - **Messages** wait in the outbox until an [`OutboxRelay`](crate::OutboxRelay) has published them.
 //!
 //! # Example
@@ -16,7 +16,7 @@
 //! use postrider::{
 //!     ErrorKind, Result,
 //!     core::{Address, Envelope, Message},
-//!     store::{Changes, Expected, InMemoryStore, ItemChange, Store},
+//!     store::{Changes, Expected, InMemoryStore, ItemChange, OutboxQuery, Store},
 //! };
 //!
 //! # #[tokio::main(flavor = "current_thread")]
@@ -30,7 +30,7 @@
 //!
 //! let error = store.commit(ship).await.unwrap_err();
 //! assert_eq!(error.kind(), ErrorKind::Conflict);
-//! assert_eq!(store.messages(0, 10).await?.len(), 1);
+//! assert_eq!(store.outbox(&OutboxQuery::all(10)).await?.len(), 1);
 //! # Ok(())
 //! # }
 //! ```
@@ -68,7 +68,7 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
-use postrider_core::{Env, Error, ErrorKind, Result, recording::DatabaseId};
+use postrider_core::{Env, Result, recording::DatabaseId};
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -128,19 +128,8 @@ pub(crate) use self::{
 #[doc(hidden)]
 pub use crate::background::stalls::mark_call;
 
-/// An ability that a [`Store`] need not have. The stores of this project have all of them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum StoreFeature {
-    /// The store keeps [`NewMessage::tenant`] and [`ItemChange::lane`], and implements [`Store::outbox`],
-    /// [`Store::claim_in`], [`Store::lane`], [`Store::backlog`] and [`Store::reassign`]. Without it, all programs that use
-    /// the store share their sagas and messages.
-    Tenants,
-    /// The store applies [`Changes::erased_streams`].
-    ErasedStreams,
-    /// The store implements [`Store::outlook`]. Without it, each kind of background work polls the store with its own calls.
-    Outlook,
-}
+/// The [poll interval](Store::poll_interval) of the stores for SQLite and PostgreSQL.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Whether other processes can change the store without a notification. Otherwise it is in the memory of this one.
 pub(crate) fn needs_polling(store: &dyn Store) -> bool {
@@ -168,7 +157,7 @@ pub(crate) fn is_same(one: &Arc<dyn Store>, other: &Arc<dyn Store>) -> bool {
 ///
 /// All methods are cancellation safe. A commit may still succeed after its future was dropped.
 ///
-/// A store that wraps another one should also forward the provided methods, or it loses its [features](StoreFeature).
+/// No method has a default, so a store that wraps another one cannot forget to forward it.
 #[async_trait]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Applies all changes in one transaction. When it returns, they survive a crash.
@@ -208,11 +197,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>> {
-        // The key sorts before longer ones that begin with it.
-        let first = self.items(&ItemQuery::new(kind, 1).with_prefix(key)).await?.pop();
-        Ok(first.filter(|item| item.key == key))
-    }
+    async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>>;
 
     /// Returns the number of items of a kind.
     ///
@@ -221,15 +206,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn count_items(&self, kind: &str) -> Result<u64>;
 
-    /// Returns items that are due, the longest due first, at most `max`. Their new owner is `owner`, they are due again
-    /// after `lease`, and their version increases by 1.
+    /// Returns items that are due, the longest due first, at most `max`. They are in one of the `lanes`, or in any lane with
+    /// `None`. Their new owner is `owner`, they are due again after `lease`, and their version increases by 1.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn claim(
+    async fn claim_in(
         &self,
         kind: &str,
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
@@ -243,7 +229,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()>;
 
-    /// Returns messages of the outbox with an ID above `after`, in the order of their IDs, at most `max`.
+    /// Returns the selected messages of the outbox, in the order of their IDs.
     ///
     /// Messages with the same key have increasing IDs in the order of their commits. Messages with different keys may
     /// be committed in another order, so that lower IDs appear late.
@@ -251,88 +237,106 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>>;
+    async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>>;
+
+    /// Returns the lane of an item: the default one if it has none or does not exist.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn lane(&self, kind: &str, key: &str) -> Result<Lane>;
+
+    /// Counts the items of a kind in each lane, or the messages of each tenant if the kind is `outbox`. Returns them in
+    /// any order.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn backlog(&self, kind: &str) -> Result<Vec<Backlog>>;
+
+    /// As [`backlog`](Self::backlog), but the count of a lane may end at `max`, so that it takes a limited time.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>>;
+
+    /// Answers a search from an index, or returns `None` if the store has none. Patterns then read the [`items`](Self::items),
+    /// which takes longer the more there are.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>>;
+
+    /// Counts the sagas of a group in each lane. The kind is `saga` or `finished_saga`. Returns them in any order.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>>;
+
+    /// Gives the messages and items of `from` to `to` in one transaction, and returns their number. Versions of items do not
+    /// change. If `from` is no tenant, only items of the kind `saga` are moved with the messages, because most others
+    /// never have a tenant. Use [`Tenants::reassign`], which also covers idempotency keys.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64>;
+
+    /// Returns for each query whether there is work, without changing any item. A process that is idle makes only this call
+    /// in each [poll interval](Self::poll_interval), so it should not become slower with the number of items.
+    ///
+    /// # Errors
+    ///
+    /// If the store is unavailable.
+    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>>;
 
     /// Notifies of commits that have added messages or events, or items that are due and have no owner. Commits of other processes
     /// may be missing, so callers also look for work from time to time.
     fn subscribe(&self) -> watch::Receiver<()>;
 
-    /// Returns when to look for due items of this kind, or for messages if it is `outbox`, or for events if it is `events`, unless the store sends a
-    /// notification earlier. Default: after 0.4 seconds, because other processes may change the store.
-    fn poll_interval(&self, _kind: &str) -> Duration {
-        Duration::from_millis(400)
-    }
+    /// Returns when to look for due items of this kind, or for messages if it is `outbox`, or for events if it is `events`, unless
+    /// the store sends a notification earlier. [`POLL_INTERVAL`] suits a store that other processes can change.
+    fn poll_interval(&self, kind: &str) -> Duration;
 
-    /// Returns for each query whether there is work, without changing any item. A process that is idle makes only this call
-    /// in each [poll interval](Self::poll_interval), so it should not become slower with the number of items. Default:
-    /// [`Outlook::UNKNOWN`] for each.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
-        Ok(vec![Outlook::UNKNOWN; queries.len()])
-    }
-
-    /// Returns the current time of the database server, without I/O. Default: none, as for a store without a server.
+    /// Returns the current time of the database server without I/O, or `None` if there is no server.
     ///
     /// Patterns then use it in place of the clock of their instance, for all times that they share in the store.
-    fn clock(&self) -> Option<DateTime<Utc>> {
-        None
-    }
+    fn clock(&self) -> Option<DateTime<Utc>>;
 
-    /// Returns the source of times and IDs for patterns that have no transport, such as repositories and projections.
-    /// Default: [`Env::system`].
-    fn env(&self) -> Env {
-        Env::system()
-    }
+    /// Returns the source of times and IDs for patterns that have no transport, such as repositories and projections. That is
+    /// [`Env::system`], except in tests.
+    fn env(&self) -> Env;
 
-    /// Returns the current time for clients that have no transport. Default: that of [`clock`](Self::clock), or else of the
-    /// system.
-    fn timestamp(&self) -> DateTime<Utc> {
-        self.clock().unwrap_or_else(|| Env::system().timestamp())
-    }
+    /// Returns the current time for clients that have no transport: that of [`clock`](Self::clock), or else of [`env`](Self::env).
+    fn timestamp(&self) -> DateTime<Utc>;
 
-    /// Returns when a change has last failed because the disk was full, without I/O. Default: never.
+    /// Returns when a change has last failed because the disk was full, without I/O.
     ///
     /// A [`Service`](crate::Service) is not ready for the next 15 seconds. Its own check might not notice, because a
     /// database on a full disk can still overwrite a small item.
-    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
-        None
-    }
+    fn last_disk_full(&self) -> Option<DateTime<Utc>>;
 
     /// Returns why some calls have failed in the last seconds although others may succeed, such as the locks of another
-    /// session. A service reports it as a problem. A wrapper should forward it. Default: `None`.
-    fn obstacle(&self) -> Option<String> {
-        None
-    }
+    /// session. A service reports it as a problem.
+    fn obstacle(&self) -> Option<String>;
 
-    /// Returns how long the store may fail with errors that are not [retryable](Error::is_retryable), such as a wrong password,
-    /// before a [`Service`](crate::Service) is no longer live. A wrapper should forward it. Default: `None`, for no limit.
-    fn refusal_timeout(&self) -> Option<Duration> {
-        None
-    }
+    /// Returns how long the store may fail with errors that are not [retryable](postrider_core::Error::is_retryable), such as a
+    /// wrong password, before a [`Service`](crate::Service) is no longer live. `None` sets no limit.
+    fn refusal_timeout(&self) -> Option<Duration>;
 
     /// Returns how long ago a stall began, or zero if writes have been possible for `recovery` in total since its end. A stall
-    /// is a time in which no process can write, such as a long transaction in SQLite. Default: zero.
+    /// is a time in which no process can write, such as a long transaction in SQLite.
     ///
-    /// Leases that were valid at its start do not end during it. All processes must therefore get the same answer, and a wrapper
-    /// must forward it.
-    fn stalled_for(&self, _recovery: Duration) -> Duration {
-        Duration::ZERO
-    }
+    /// Leases that were valid at its start do not end during it. All processes must therefore get the same answer.
+    fn stalled_for(&self, recovery: Duration) -> Duration;
 
-    /// Whether the store has a feature. Default: none.
-    fn supports(&self, _feature: StoreFeature) -> bool {
-        false
-    }
-
-    /// Returns the store that owns the database, for `SqliteStore::of` and `PostgresStore::of`. Default: none.
+    /// Returns the store that owns the database, for `SqliteStore::of` and `PostgresStore::of`.
     ///
-    /// A wrapper forwards this method if users' own transactions may bypass it.
-    fn backend(&self) -> Option<&dyn Any> {
-        None
-    }
+    /// A wrapper returns `None` if users' own transactions must not bypass it.
+    fn backend(&self) -> Option<&dyn Any>;
 
     /// Lets a broker in the same database create items. A wrapper must not forward it, because they would bypass it.
     #[doc(hidden)]
@@ -344,111 +348,32 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     fn guard(&self) -> Option<&GuardedStore> {
         None
     }
+}
 
-    /// Returns the selected messages of the outbox, in the order of their IDs. The default implementation reads
-    /// [`messages`](Self::messages), and knows neither tenants nor previous messages.
+/// Short forms of two calls. They are outside the trait, so that no store can answer them in another way.
+impl dyn Store {
+    /// Calls [`claim_in`](Store::claim_in) for all lanes.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
-        let (mut selected, mut after) = (Vec::new(), query.after);
-        while selected.len() < query.max {
-            let page = self.messages(after, query.max).await?;
-            let is_last = page.len() < query.max;
-            after = page.last().map_or(after, |message| message.id);
-            let page = page.into_iter().filter(|message| query.selects_key(&message.key));
-            selected.extend(page.map(|it| QueuedMessage::new(it, Tenant::default(), None)));
-            if is_last {
-                break;
-            }
-        }
-        selected.truncate(query.max);
-        Ok(selected)
-    }
-
-    /// As [`claim`](Self::claim), but only items in one of these lanes. The default implementation ignores the lanes.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn claim_in(
+    pub async fn claim(
         &self,
         kind: &str,
-        _lanes: &[Lane],
         owner: Uuid,
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
-        self.claim(kind, owner, lease, max).await
+        self.claim_in(kind, None, owner, lease, max).await
     }
 
-    /// Returns the lane of an item: the default one if it has none or does not exist.
+    /// Returns the messages of all tenants in the [`outbox`](Store::outbox) with an ID above `after`, at most `max`.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn lane(&self, _kind: &str, _key: &str) -> Result<Lane> {
-        Ok(Lane::default())
-    }
-
-    /// Counts the items of a kind in each lane, or the messages of each tenant if the kind is `outbox`. Returns them in
-    /// any order. Default: nothing.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn backlog(&self, _kind: &str) -> Result<Vec<Backlog>> {
-        Ok(Vec::new())
-    }
-
-    /// As [`backlog`](Self::backlog), but the count of a lane may end at `max`, so that it takes a limited time. The default
-    /// implementation counts all.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn backlog_up_to(&self, kind: &str, _max: u64) -> Result<Vec<Backlog>> {
-        self.backlog(kind).await
-    }
-
-    /// Answers a search from an index, or returns `None` if the store has none. Patterns then read the [`items`](Self::items),
-    /// which takes longer the more there are. A wrapper forwards it unless it changes the data. Default: `None`.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn search(&self, _search: &ItemSearch) -> Result<Option<Vec<Item>>> {
-        Ok(None)
-    }
-
-    /// Counts the sagas of a group in each lane. The kind is `saga` or `finished_saga`. Returns them in any order. The
-    /// default implementation reads the [`items`](Self::items), and knows no lanes.
-    ///
-    /// # Errors
-    ///
-    /// If the store is unavailable.
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        let (mut query, mut count) = (ItemQuery::new(kind, 1_000).in_saga_group(group), 0);
-        loop {
-            let page = self.items(&query).await?;
-            count += page.iter().filter(|item| SagaGroup::of(&item.data) == group).count() as u64;
-            match page.last() {
-                Some(last) if page.len() == query.max => query.after.clone_from(&last.key),
-                _ if count == 0 => return Ok(Vec::new()),
-                _ => return Ok(vec![Backlog::new(Lane::default(), count)]),
-            }
-        }
-    }
-
-    /// Gives the messages and items of `from` to `to` in one transaction, and returns their number. Versions of items do not
-    /// change. If `from` is no tenant, only items of the kind `saga` are moved with the messages, because most others
-    /// never have a tenant. Use [`Tenants::reassign`], which also covers idempotency keys.
-    ///
-    /// # Errors
-    ///
-    /// `Unsupported` without [`StoreFeature::Tenants`], and if the store is unavailable.
-    async fn reassign(&self, _from: &Tenant, _to: &Tenant) -> Result<u64> {
-        Err(Error::new(ErrorKind::Unsupported, "reassign", "this store does not record tenants"))
+    pub async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
+        let queued = self.outbox(&OutboxQuery::all(max).with_after(after)).await?;
+        Ok(queued.into_iter().map(|queued| queued.message).collect())
     }
 }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{
-    Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Reporter, Store, StoreFeature,
-    Tenant,
+    Backlog, Changes, Expected, Item, ItemChange, ItemQuery, Lane, Reporter, Store, Tenant,
     admission::Roster,
     decode, encode, is_ahead,
     kinds::{PARKED_TASK, PRESENCE, RUN_TIME_SCHEDULE, SAGA, SCHEDULE, SCHEDULER, SUCCESSOR},
@@ -270,9 +269,6 @@ impl Tenants {
 
     /// Records, until the future is dropped, that this instance runs the work of these lanes.
     pub(crate) async fn stay_present(&self, kind: &str, lanes: &[Lane]) -> Infallible {
-        if !self.store.supports(StoreFeature::Tenants) {
-            return pending().await;
-        }
         let reporter = Reporter::new(&self.store, "presence not recorded").about(kind);
         loop {
             reporter.check(self.record_presence(kind, lanes).await);

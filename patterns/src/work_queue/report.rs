@@ -189,7 +189,7 @@ pub(super) enum ReceivedReport {
 
 pub(super) fn decode(message: &Message, limits: Limits) -> Result<ReceivedReport, CodecError> {
     let codec = Codec::of(message.content_type.as_deref(), &message.body)?;
-    let head: ReportHead = codec.read(&message.body, limits)?;
+    let head: ReportHead = codec.read_own(&message.body, limits)?;
     let attempt = head.attempt;
     let status = match head.state {
         State::Running if head.postponed => TaskStatus::Queued,

@@ -241,10 +241,8 @@ impl Inner {
             let Some(changed) = self.before_commit(task).await?.pop() else { return Ok(None) };
             task = changed;
             // A payload that was committed earlier must not replace this one later.
-            if tasks.check_merging().is_ok() {
-                let key = SubmissionKey::name(&self.tenant, &task, merge, first_name);
-                Merger::of(&self.transport, tasks.clone()).merge_key(&key).await?;
-            }
+            let key = SubmissionKey::name(&self.tenant, &task, merge, first_name);
+            Merger::of(&self.transport, tasks.clone()).merge_key(&key).await?;
         }
         let id = task.message.message_id.as_deref().unwrap_or_default();
         let mut backoff = CONFLICT_BACKOFF;
@@ -317,7 +315,7 @@ impl Inner {
         mut task: Envelope,
         merge: (&Merge, Option<&str>),
     ) -> Result<Changes> {
-        self.stored_tasks()?.check_merging()?;
+        self.stored_tasks()?;
         telemetry::write_current(&mut task.message);
         let task = for_outbox(&*self.transport, &self.clock, task)?;
         postpone(&task, merge, &self.tenant, &self.clock)

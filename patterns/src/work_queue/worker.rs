@@ -34,7 +34,7 @@ use crate::{
     io::{BackgroundPublisher, Need, declare, if_permitted},
     message::{Naming, Route, RouteKind},
     middleware::Defaults,
-    store::{Store, StoreFeature, Tenant, with_clock_of},
+    store::{Store, Tenant, with_clock_of},
     version::{Accepts, HandlerTable, Versions},
 };
 
@@ -333,15 +333,17 @@ impl Worker {
 
     /// Starts the work in the store that is known to be needed.
     fn state_demand(&self, counters: &Counters, defaults: &Defaults) {
-        let Some(store) = &self.store else { return };
+        if self.store.is_none() {
+            return;
+        }
         counters.demand.lane.get_or_init(|| self.queue.clone());
         let known = self.handlers.known(!defaults.is_lenient);
         counters.demand.handlers.get_or_init(|| (known, self.shares_queue));
-        let is_watched = self.is_store_default && store.supports(StoreFeature::Tenants);
-        if !is_watched || self.stored_type.is_some() {
+
+        if !self.is_store_default || self.stored_type.is_some() {
             counters.demand.stored.cancel();
         }
-        if !is_watched || !self.rules.is_empty() {
+        if !self.is_store_default || !self.rules.is_empty() {
             counters.demand.parked.cancel();
         }
     }

@@ -6,7 +6,7 @@ use std::sync::{
 use futures_util::future::{FutureExt, join_all, try_join_all};
 use postrider_core::{Env, Error, ErrorKind};
 use postrider_patterns::{
-    Changes, Entity, HandlerError, Repository, Store,
+    Changes, Entity, HandlerError, Repository,
     event_sourcing::ConcurrencyError,
     store::{Expected, InMemoryStore, ItemChange},
 };
@@ -15,7 +15,7 @@ use crate::{
     event_sourcing::{Account, AccountEvent, deposit, in_memory, withdraw},
     support::{
         SECOND,
-        test_store::{Point, TestStore},
+        test_store::{Point, test_store},
     },
 };
 
@@ -127,7 +127,7 @@ fn unreliable(lost: &'static [(usize, Point)]) -> Repository<Account> {
         async move { if is_lost { Err(unknown()) } else { Ok(()) } }.boxed()
     };
     let inner = Arc::new(InMemoryStore::new(Env::simulated(1)));
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner, hook });
+    let store = test_store(inner, hook);
     Repository::new(&store)
 }
 

@@ -1,19 +1,16 @@
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use postrider_core::{ErrorKind, Transport};
 use postrider_patterns::{
-    Changes, QueryCache, Repository, Store, SubmitOptions, Task, View, WorkQueue,
-    store::{EventQuery, Expected, ItemChange},
+    Changes, QueryCache, SubmitOptions, Task, View, WorkQueue,
+    store::{EventQuery, Expected},
 };
 use postrider_transport_inmemory::InMemory;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{
-    Account, cached_balance, deposit, in_memory, pay_in, skipping::record_lines, sum_deposits,
-};
-use crate::support::{SECOND, test_store::TestStore};
+use super::{cached_balance, deposit, in_memory, pay_in, skipping::record_lines, sum_deposits};
+use crate::support::SECOND;
 
 #[tokio::test(start_paused = true)]
 async fn a_running_projection_does_not_restore_an_erased_row() {
@@ -70,16 +67,6 @@ async fn ignores_a_snapshot_of_erased_events() {
     assert_eq!(with_snapshots.load("7").await.unwrap().version(), 0);
     pay_in(&accounts, "7", 1).await;
     assert_eq!(with_snapshots.update("7", |account| deposit(account, 1)).await.unwrap(), 2);
-}
-
-#[tokio::test]
-async fn refuses_a_store_that_would_keep_the_events() {
-    let hook = |_| async { Ok(()) }.boxed();
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner: Arc::default(), hook });
-    store.commit(Changes::new().item(ItemChange::put("snapshot", "account/7", ""))).await.unwrap();
-    let error = Repository::<Account>::new(&store).erase("7", Changes::new()).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert_eq!(store.count_items("snapshot").await.unwrap(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -11,8 +11,7 @@ use tokio::time::sleep;
 
 use crate::{
     outbox::{
-        declare, message, new_store, publish, receive, receive_in_order,
-        store::{Indexed, RemoteStore},
+        declare, message, new_store, publish, receive, receive_in_order, store::RemoteStore,
         wait_until_empty,
     },
     support::{HOUR, Job, Log, Patterns, SECOND, World, eventually, tests},
@@ -81,25 +80,19 @@ async fn commit_many(store: &dyn Store, queue: &str, keys: u32, per_key: u32) {
     store.commit(changes).await.unwrap();
 }
 
-async fn start_relay(
-    remote: &Arc<RemoteStore>,
-    has_index: bool,
-    transport: &Arc<dyn Transport>,
-) -> Running {
-    let store: Arc<dyn Store> =
-        if has_index { Arc::new(Indexed(Arc::clone(remote))) } else { remote.clone() };
-    OutboxRelay::new(&store).start(transport).await.unwrap()
+async fn start_relay(remote: Arc<dyn Store>, transport: &Arc<dyn Transport>) -> Running {
+    OutboxRelay::new(&remote).start(transport).await.unwrap()
 }
 
 async fn reads_a_backlog_about_once(world: &World) {
     const MESSAGES: u32 = 6_000;
     let transport = world.transport().await;
     let mut consumer = declare(&*transport, "q").await;
-    for (has_index, keys) in [(true, 1), (true, 4), (true, 20), (true, MESSAGES), (false, 1)] {
+    for keys in [1, 4, 20, MESSAGES] {
         let store = new_store(&transport);
         let remote = RemoteStore::new(&store);
         commit_many(&*store, "q", keys, MESSAGES / keys).await;
-        let relay = start_relay(&remote, has_index, &transport).await;
+        let relay = start_relay(remote.clone(), &transport).await;
         receive_in_order(&mut consumer, keys as usize, MESSAGES / keys).await;
         wait_until_empty(&*store).await;
         assert_eq!(relay.stats().acked, u64::from(MESSAGES));
@@ -128,7 +121,7 @@ async fn messages_do_not_overtake_a_slow_transaction_with_their_key(world: &Worl
     let (mut consumer, store) = (declare(&*transport, "q").await, new_store(&transport));
     let remote = RemoteStore::with_notifications(&store, store.subscribe());
     remote.set_uncommitted(1);
-    let _relay = start_relay(&remote, true, &transport).await;
+    let _relay = start_relay(remote.clone(), &transport).await;
     publish(&*store, "q", "a", 1).await;
     publish(&*store, "q", "b", 1).await;
     assert_eq!(receive(&mut consumer).await, ("b".to_owned(), 1));
@@ -141,7 +134,7 @@ async fn a_failover_does_not_delete_unpublished_messages(world: &World) {
     let transport = world.transport().await;
     let (mut consumer, primary) = (declare(&*transport, "q").await, new_store(&transport));
     let remote = RemoteStore::with_notifications(&primary, primary.subscribe());
-    let _relay = start_relay(&remote, true, &transport).await;
+    let _relay = start_relay(remote.clone(), &transport).await;
     sleep(SECOND).await;
     remote.set_writable(false);
     publish(&*primary, "q", "a", 1).await;
@@ -166,7 +159,7 @@ async fn a_failover_without_an_error_does_not_delete_unpublished_messages(world:
     connection.broker().hold_confirms();
     // The relay reads no more than these, so it does not use the store while it waits.
     commit_many(&*primary, "q", 2_500, 1).await;
-    let _relay = start_relay(&remote, true, &transport).await;
+    let _relay = start_relay(remote.clone(), &transport).await;
     sleep(SECOND).await;
 
     let (mut other, standby) = (declare(&*transport, "other").await, new_store(&transport));

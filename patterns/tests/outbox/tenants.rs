@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     outbox::{
-        declare, is_empty, message, new_store, publish, receive, receive_in_order,
-        store::RemoteStore, unpublished, wait_until_empty,
+        declare, is_empty, message, new_store, publish, receive, receive_in_order, unpublished,
+        wait_until_empty,
     },
     support::{Created, Log, SECOND, World, eventually, record_warnings, tests},
 };
@@ -31,7 +31,7 @@ tests! {
         messages_without_a_tenant_wait_if_two_virtual_hosts_have_relays,
         messages_without_a_tenant_follow_a_program_that_has_moved,
         messages_with_and_without_a_tenant_stay_in_order,
-        relays_wait_while_one_without_tenants_is_active,
+
         unpublished_messages_return_to_their_tenant;
 }
 
@@ -209,25 +209,6 @@ async fn messages_with_and_without_a_tenant_stay_in_order(world: &World) {
     receive_in_order(&mut queue, 1, 10).await;
     wait_until_empty(&*host.store).await;
     assert_eq!([first.stats().acked, second.stats().acked], [5, 5]);
-}
-
-async fn relays_wait_while_one_without_tenants_is_active(world: &World) {
-    let [host] = Program::new(world, ["host"]).await;
-    let (plain, mut queue) = (RemoteStore::new(&host.store) as Arc<dyn Store>, host.queue().await);
-    let old = OutboxRelay::new(&plain).start(&host.transport).await.unwrap();
-    sleep(SECOND).await;
-    let new = host.relay().await;
-    for number in 1..=3 {
-        sleep(SECOND).await;
-        host.commit(number).await;
-        assert_eq!(receive(&mut queue).await.1, number);
-    }
-    wait_until_empty(&*host.store).await;
-    assert_eq!([old.stats().acked, new.stats().acked], [3, 0]);
-
-    old.stop(SECOND).await;
-    host.commit(4).await;
-    assert_eq!(receive(&mut queue).await.1, 4);
 }
 
 async fn unpublished_messages_return_to_their_tenant(world: &World) {

@@ -34,7 +34,7 @@ use postrider_transport_inmemory::{Broker, InMemory};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::support::test_store::{self, Point, TestStore};
+use crate::support::test_store::{self, Point, test_store};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -140,7 +140,7 @@ impl Site {
                 fault.map_or(Ok(()), |kind| Err(Error::new(kind, "test", "injected fault")))
             })
         };
-        Arc::new(TestStore { inner: Arc::clone(&self.memory), hook })
+        test_store(Arc::clone(&self.memory), hook)
     }
 
     fn schedules(&self) -> Schedules {

@@ -11,7 +11,7 @@ use std::{
 use futures_util::FutureExt;
 use postrider_core::{Error, ErrorKind};
 use postrider_patterns::{
-    HandlerError, RunningService, Service, Store,
+    HandlerError, RunningService, Service,
     sealed::{KeyState, KeyStore, Keyring, Keys},
 };
 use tokio::time::sleep;
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::{MINUTE, keyring, line, seal, store};
 use crate::support::{
     HOUR, SECOND, record_warnings,
-    test_store::{Point, TestStore},
+    test_store::{Point, test_store},
 };
 
 /// The text behind a callback, which fails while there is none.
@@ -140,7 +140,7 @@ async fn the_health_includes_the_store_of_the_subjects_which_may_be_read_only() 
         };
         ready(result).boxed()
     };
-    let subjects: Arc<dyn Store> = Arc::new(TestStore { inner: Arc::default(), hook });
+    let subjects = test_store(Arc::default(), hook);
     let keys = Keys::from_text(&line("a")).unwrap().in_store(&subjects);
     let service = start(&Keyring::new(&keys, &store())).await;
     assert_eq!(problems(&service).await, "");

@@ -14,7 +14,7 @@ use crate::{
     service,
     support::{
         Created, Gate, Log, Patterns, SECOND, World,
-        test_store::{Point, TestStore},
+        test_store::{Point, test_store},
         tests, wait_until,
     },
     worker,
@@ -38,7 +38,7 @@ async fn a_saga_that_is_being_started_is_handed_over(world: &World) {
         sleep(SECOND * u32::from(is_slow)).map(Ok).boxed()
     };
     let inner = Arc::new(InMemoryStore::new(transport.env().clone()));
-    let slow: Arc<dyn Store> = Arc::new(TestStore { inner: Arc::clone(&inner), hook });
+    let slow = test_store(Arc::clone(&inner), hook);
     let start = async |store: &Arc<dyn Store>| {
         let steps = steps.clone();
         let function = move |saga: Saga, (): ()| {

@@ -11,6 +11,7 @@ use postrider_patterns::{
     routing::{Aggregator, Completion, Otherwise, Route, Router},
     store::{InMemoryStore, ItemChange, MAX_KEY_BYTES},
 };
+use postrider_testkit::hooks::HookedStore;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -241,7 +242,9 @@ async fn all_work_outlasts_ten_minutes_without_its_store(world: &World) {
 }
 
 /// As after the loss of a grant on one table, which the probe of the store does not use.
-async fn start_with_refused_handlers(world: &World) -> (Arc<Database>, Work, RunningService) {
+async fn start_with_refused_handlers(
+    world: &World,
+) -> (Arc<HookedStore<Database>>, Work, RunningService) {
     let env = world.transport().await.env().clone();
     let (database, store) = Database::new(&env);
     database.set(NO_LOGIN);

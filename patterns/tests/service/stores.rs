@@ -25,7 +25,7 @@ use crate::{
     support::{
         Gate, Paid, Patterns, SECOND, World,
         database::{Database, Status},
-        test_store::{Point, TestStore},
+        test_store::{Point, test_store},
         tests,
     },
     welcome, worker,
@@ -109,7 +109,7 @@ async fn a_store_that_refuses_changes_is_unavailable_but_not_after_one_failure(w
         Box::pin(ready(if refuses { Err(error) } else { Ok(()) }))
     };
     let inner = Arc::new(InMemoryStore::new(transport.env().clone()));
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner, hook });
+    let store = test_store(inner, hook);
     let registry = Registry::builder(&world.transport().await).start().await.unwrap();
     let running = service(&transport).store(&store).announce(announcement()).start().await.unwrap();
     refusals.store(1, Ordering::Relaxed);

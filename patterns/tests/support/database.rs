@@ -1,22 +1,16 @@
 use std::{
     future::pending,
     sync::{Arc, Mutex, MutexGuard},
-    time::Duration,
 };
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::{
     Changes, Store,
-    store::{
-        EventQuery, InMemoryStore, Item, ItemQuery, OutboxMessage, StoreFeature, StoredEvent,
-        Tenant,
-    },
+    store::{InMemoryStore, Item},
 };
+use postrider_testkit::hooks::{Call, Claim, HookedStore, Hooks};
 use tokio::sync::watch;
-use uuid::Uuid;
 
 /// A store that can be down, and can lose its last commits as in a failover to a lagging standby.
 #[derive(Debug)]
@@ -41,12 +35,12 @@ pub(crate) enum Status {
 #[derive(Debug, Clone)]
 enum Commit {
     Changes(Changes),
-    Claim { kind: String, owner: Uuid, lease: Duration, max: usize },
+    Claim(Claim),
 }
 
 #[derive(Debug)]
 struct State {
-    store: Arc<InMemoryStore>,
+    store: Arc<dyn Store>,
     commits: Vec<Commit>,
     status: Status,
     operations: usize,
@@ -55,16 +49,17 @@ struct State {
 
 impl Database {
     /// Returns the database, and the same one as a store.
-    pub(crate) fn new(env: &Env) -> (Arc<Self>, Arc<dyn Store>) {
-        let store = Arc::new(InMemoryStore::new(env.clone()));
+    pub(crate) fn new(env: &Env) -> (Arc<HookedStore<Self>>, Arc<dyn Store>) {
+        let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(env.clone()));
         let state = State {
-            store,
+            store: Arc::clone(&store),
             commits: Vec::new(),
             status: Status::Up,
             operations: 0,
             last_disk_full: None,
         };
-        let database = Arc::new(Self { env: env.clone(), state: Mutex::new(state) });
+        let database =
+            HookedStore::new(&store, Self { env: env.clone(), state: Mutex::new(state) });
         (Arc::clone(&database), database)
     }
 
@@ -96,20 +91,23 @@ impl Database {
         for commit in kept.clone() {
             match commit {
                 Commit::Changes(changes) => standby.commit(changes).await.unwrap(),
-                Commit::Claim { kind, owner, lease, max } => {
-                    standby.claim(&kind, owner, lease, max).await.unwrap();
-                }
+                Commit::Claim(claim) => drop(claim.on(&standby).await.unwrap()),
             }
         }
         let mut state = self.state();
         (state.store, state.commits) = (Arc::new(standby), kept);
     }
+}
 
-    async fn store(&self) -> Result<Arc<InMemoryStore>> {
-        self.state().operations += 1;
+impl Hooks for Database {
+    async fn before(&self, call: Call<'_>) -> Result<()> {
         let status = self.state().status;
+        if status == Status::ReadOnly && call.method == "commit" {
+            return Err(Error::new(ErrorKind::Unavailable, "commit", "the database is read-only"));
+        }
+        self.state().operations += 1;
         match status {
-            Status::Up | Status::ReadOnly => Ok(Arc::clone(&self.state().store)),
+            Status::Up | Status::ReadOnly => Ok(()),
             Status::Down => {
                 Err(Error::new(ErrorKind::Unavailable, "connect", "connection refused"))
             }
@@ -117,70 +115,30 @@ impl Database {
             Status::Silent => pending().await,
         }
     }
-}
 
-#[async_trait]
-impl Store for Database {
-    async fn commit(&self, changes: Changes) -> Result<()> {
-        if self.state().status == Status::ReadOnly {
-            return Err(Error::new(ErrorKind::Unavailable, "commit", "the database is read-only"));
-        }
-        self.store().await?.commit(changes.clone()).await?;
+    fn replacement(&self) -> Option<Arc<dyn Store>> {
+        Some(Arc::clone(&self.state().store))
+    }
+
+    async fn commit(&self, store: Arc<dyn Store>, changes: Changes) -> Result<()> {
+        store.commit(changes.clone()).await?;
         self.state().commits.push(Commit::Changes(changes));
         Ok(())
     }
 
-    async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        self.store().await?.events(query).await
-    }
-
-    async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
-        self.store().await?.journal(name, from, max).await
-    }
-
-    async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        self.store().await?.items(query).await
-    }
-
-    async fn count_items(&self, kind: &str) -> Result<u64> {
-        self.store().await?.count_items(kind).await
-    }
-
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        let claimed = self.store().await?.claim(kind, owner, lease, max).await?;
+    async fn claim(&self, store: Arc<dyn Store>, claim: Claim) -> Result<Vec<Item>> {
+        let claimed = claim.on(&*store).await?;
         if !claimed.is_empty() {
-            self.state().commits.push(Commit::Claim { kind: kind.to_owned(), owner, lease, max });
+            self.state().commits.push(Commit::Claim(claim));
         }
         Ok(claimed)
     }
 
-    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        self.store().await?.renew(kind, owner, lease).await
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.store().await?.messages(after, max).await
-    }
-
-    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+    fn last_disk_full(&self, _: &dyn Store) -> Option<DateTime<Utc>> {
         self.state().last_disk_full
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
+    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
         watch::Sender::default().subscribe()
-    }
-
-    fn supports(&self, feature: StoreFeature) -> bool {
-        self.state().store.supports(feature)
-    }
-
-    async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
-        self.store().await?.reassign(from, to).await
     }
 }

@@ -1,23 +1,13 @@
 use std::{fmt, sync::Arc, time::Duration};
 
-use async_trait::async_trait;
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use postrider_core::Result;
 use postrider_patterns::{
-    Changes, Store,
-    store::{EventQuery, InMemoryStore, Item, ItemQuery, OutboxMessage, StoredEvent},
+    Store,
+    store::{InMemoryStore, Item},
 };
-use tokio::sync::watch;
+use postrider_testkit::hooks::{Call, Claim, HookedStore, Hooks};
 use uuid::Uuid;
-
-/// A store that calls a function before and after each commit, and before each other operation.
-///
-/// As in a database, claims and renewals go on when their futures are dropped.
-pub(crate) struct TestStore<F> {
-    pub(crate) inner: Arc<InMemoryStore>,
-    pub(crate) hook: F,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Point {
@@ -26,70 +16,58 @@ pub(crate) enum Point {
     Read,
 }
 
-impl<F> fmt::Debug for TestStore<F> {
+/// Returns a store that calls `hook` before and after each commit, and before each operation on items and journals.
+///
+/// As in a database, claims and renewals go on when their futures are dropped.
+pub(crate) fn test_store(
+    inner: Arc<InMemoryStore>,
+    hook: impl Fn(Point) -> BoxFuture<'static, Result<()>> + Send + Sync + 'static,
+) -> Arc<dyn Store> {
+    HookedStore::new(&(inner as Arc<dyn Store>), Points(Box::new(hook)))
+}
+
+struct Points(Box<dyn Fn(Point) -> BoxFuture<'static, Result<()>> + Send + Sync>);
+
+impl fmt::Debug for Points {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TestStore")
+        f.write_str("Points")
     }
 }
 
-#[async_trait]
-impl<F> Store for TestStore<F>
-where
-    F: Fn(Point) -> BoxFuture<'static, Result<()>> + Send + Sync + 'static,
-{
-    async fn commit(&self, changes: Changes) -> Result<()> {
-        (self.hook)(Point::BeforeCommit).await?;
-        self.inner.commit(changes).await?;
-        (self.hook)(Point::AfterCommit).await
+impl Hooks for Points {
+    async fn before(&self, call: Call<'_>) -> Result<()> {
+        match call.method {
+            "commit" => self.0(Point::BeforeCommit).await,
+            "journal" | "items" | "item" | "search" | "count_sagas" => self.0(Point::Read).await,
+            _ => Ok(()),
+        }
     }
 
-    async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        self.inner.events(query).await
+    async fn after(&self, call: Call<'_>, _rows: usize) -> Result<()> {
+        if call.method == "commit" { self.0(Point::AfterCommit).await } else { Ok(()) }
     }
 
-    async fn count_items(&self, kind: &str) -> Result<u64> {
-        self.inner.count_items(kind).await
-    }
-
-    async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
-        (self.hook)(Point::Read).await?;
-        self.inner.journal(name, from, max).await
-    }
-
-    async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        (self.hook)(Point::Read).await?;
-        self.inner.items(query).await
-    }
-
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        let (hook, inner, kind) = ((self.hook)(Point::Read), self.inner.clone(), kind.to_owned());
+    async fn claim(&self, store: Arc<dyn Store>, claim: Claim) -> Result<Vec<Item>> {
+        let hook = self.0(Point::Read);
         let claim = async move {
             hook.await?;
-            inner.claim(&kind, owner, lease, max).await
+            claim.on(&*store).await
         };
         tokio::spawn(claim).await.unwrap()
     }
 
-    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        let (hook, inner, kind) = ((self.hook)(Point::Read), self.inner.clone(), kind.to_owned());
+    async fn renew(
+        &self,
+        store: Arc<dyn Store>,
+        kind: &str,
+        owner: Uuid,
+        lease: Duration,
+    ) -> Result<()> {
+        let (hook, kind) = (self.0(Point::Read), kind.to_owned());
         let renewal = async move {
             hook.await?;
-            inner.renew(&kind, owner, lease).await
+            store.renew(&kind, owner, lease).await
         };
         tokio::spawn(renewal).await.unwrap()
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.inner.messages(after, max).await
-    }
-
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.inner.subscribe()
     }
 }

@@ -9,9 +9,9 @@ use tokio::{sync::OnceCell, task::unconstrained};
 #[cfg(feature = "sealed")]
 use crate::sealed::{Keyring, Keys};
 use crate::{
-    CommandBus, Context, Error, ErrorKind, EventBus, QueryBus, Result, RpcClient, Store, Tasks,
-    Transport, WorkQueue,
-    connect::Options,
+    Context, Error, ErrorKind, EventBus, Options, Result, RpcClient, Store, Tasks, Transport,
+    WorkQueue,
+    cqrs::{CommandBus, QueryBus},
     saga::{RunningSagas, SagaClient, SagaId, SagaInput, SagaRef, SagasHandle, StepCommit},
     service::connect_until_signal,
     store::GuardedStore,
@@ -322,24 +322,14 @@ impl Postrider {
         created(&self.clients.rpc_client, || RpcClient::new(self.transport())).await
     }
 
-    /// Returns the client for commands, and creates it if necessary. Cancellation safe.
-    ///
-    /// # Errors
-    ///
-    /// As [`CommandBus::new`]. The next use tries again.
-    pub async fn command_bus(&self) -> Result<&CommandBus> {
+    pub(super) async fn command_bus(&self) -> Result<&CommandBus> {
         created(&self.clients.command_bus, || async {
             CommandBus::with_client(self.rpc_client().await?.clone()).await
         })
         .await
     }
 
-    /// Returns the client for queries, and creates it if necessary. Cancellation safe.
-    ///
-    /// # Errors
-    ///
-    /// As [`QueryBus::new`]. The next use tries again.
-    pub async fn query_bus(&self) -> Result<&QueryBus> {
+    pub(super) async fn query_bus(&self) -> Result<&QueryBus> {
         created(&self.clients.query_bus, || async {
             QueryBus::with_client(self.rpc_client().await?.clone()).await
         })
@@ -391,8 +381,8 @@ impl Postrider {
         }))
     }
 
-    /// Returns the sagas that have the function `name`, to signal, cancel or inspect them. Waits while their service starts.
-    /// Cancellation safe.
+    /// Returns the running sagas that have the function `name`, for example to start a [list of steps](crate::saga::steps). Waits
+    /// while their service starts. Cancellation safe.
     ///
     /// # Errors
     ///
@@ -405,7 +395,7 @@ impl Postrider {
             return Ok(for_caller(sagas));
         }
         let latest = handles.last().ok_or_else(|| {
-            let why = format!("no service of this client has the saga '{name}'; add it with `saga`, and start the service");
+            let why = format!("no service of this client has the saga '{name}'; add it with `saga_fn`, and start the service");
             // The name may come from a message, which would then wait for ever.
             Error::new(ErrorKind::Unavailable, "start", why).with_outage_mark(false)
         })?;

@@ -1,17 +1,16 @@
-//! The methods of the client for events, requests, sagas and commits.
+//! The methods of the client for events, requests and commits.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 
 use super::{Postrider, TaskId};
 use crate::{
-    CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
-    RpcError, SubmitOptions, Task,
+    CallOptions, Changes, Event, HandlerError, PublishError, Request, Result, RpcError,
+    SubmitOptions, Task,
     core::Headers,
-    error::SagaError,
     message::{MessageId, headers},
     pubsub::EventSet,
     rpc::{Completion, SentTo},
-    saga::{StepCommit, within_handler},
+    saga::StepCommit,
 };
 
 impl Postrider {
@@ -95,7 +94,7 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`CommandBus::send`](crate::CommandBus::send).
+    /// As [`CommandBus::send`](crate::cqrs::CommandBus::send).
     pub async fn send<C: Request>(
         &self,
         aggregate_id: &str,
@@ -219,7 +218,7 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`QueryBus::ask`](crate::QueryBus::ask).
+    /// As [`QueryBus::ask`](crate::cqrs::QueryBus::ask).
     pub async fn ask<Q: Request>(&self, query: &Q) -> Result<Q::Reply, RpcError> {
         self.ask_with(query, CallOptions::default()).await
     }
@@ -236,56 +235,6 @@ impl Postrider {
     ) -> Result<Q::Reply, RpcError> {
         const { assert_query(Q::SENT_TO) };
         self.query_bus().await?.ask_with(query, self.nested(options)).await
-    }
-
-    /// Starts a saga, unless one with this ID was started before. If the future is dropped, it may have been started.
-    ///
-    /// Prefer [`saga`](Self::saga) with [`SagaRef::start`](crate::saga::SagaRef::start), whose input the compiler checks.
-    ///
-    /// # Errors
-    ///
-    /// As [`sagas`](Self::sagas) and [`RunningSagas::start_saga`](crate::saga::RunningSagas::start_saga).
-    /// In all methods of this client, an ID with another name or input is an [`ErrorKind::Conflict`].
-    pub async fn start_saga(&self, name: &str, id: &str, input: &impl Serialize) -> Result<()> {
-        self.sagas(name).await?.start_saga(name, id, input).await.map_err(taken_id)
-    }
-
-    /// Returns changes that start a saga if they are [committed](Self::commit). Cancellation safe.
-    ///
-    /// Prefer [`saga`](Self::saga) with [`SagaRef::start_on_commit`](crate::saga::SagaRef::start_on_commit).
-    ///
-    /// # Errors
-    ///
-    /// As [`sagas`](Self::sagas) and [`RunningSagas::prepare_start`](crate::saga::RunningSagas::prepare_start).
-    pub async fn start_saga_on_commit(
-        &self,
-        name: &str,
-        id: &str,
-        input: &impl Serialize,
-    ) -> Result<Changes> {
-        self.sagas(name).await?.prepare_start(name, id, input).await.map_err(taken_id)
-    }
-
-    /// [Starts](Self::start_saga) a saga, and waits for its result. It continues if the future is dropped.
-    ///
-    /// Prefer [`saga`](Self::saga) with [`SagaRef::run`](crate::saga::SagaRef::run), whose types the compiler checks.
-    ///
-    /// # Errors
-    ///
-    /// As [`sagas`](Self::sagas) and [`RunningSagas::run`](crate::saga::RunningSagas::run).
-    pub async fn run_saga<T: DeserializeOwned>(
-        &self,
-        name: &str,
-        id: &str,
-        input: &impl Serialize,
-    ) -> Result<T, SagaError> {
-        let sagas = self.sagas(name).await?;
-        within_handler(self.cause.as_ref(), sagas.run(name, id, input)).await.map_err(|error| {
-            match error {
-                SagaError::Other(error) => SagaError::Other(taken_id(error)),
-                other => other,
-            }
-        })
     }
 
     /// Commits all changes or none. If the future is dropped, they may have been committed.
@@ -376,14 +325,6 @@ impl Recorder<'_> {
             Self::Message(completion) => completion.reply(reply),
             Self::Step(step) => step.reply(reply),
         }
-    }
-}
-
-/// A mismatch would count as a fault of the server, although the caller has reused an ID.
-fn taken_id(error: Error) -> Error {
-    match error.kind() {
-        ErrorKind::Mismatch => Error::new(ErrorKind::Conflict, "start", error.message().to_owned()),
-        _ => error,
     }
 }
 

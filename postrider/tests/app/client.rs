@@ -96,26 +96,26 @@ async fn commands_queries_and_batches_reach_their_handlers() -> Handled {
 
 #[tokio::test(start_paused = true)]
 async fn a_clone_from_before_the_service_runs_its_sagas() -> Handled {
-    async fn twice(State(more): State<u32>, saga: Saga, number: u32) -> Handled<u32> {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("twice", output = u32)]
+    struct Twice(u32);
+
+    async fn twice(State(more): State<u32>, saga: Saga, Twice(number): Twice) -> Handled<u32> {
         let once = saga.request(&Square(number)).await?;
         Ok(saga.pivot().request(&Square(once)).await + more)
     }
     let post = connect().await;
     let early = post.clone();
-    assert!(
-        early
-            .start_saga("twice", "1", &2)
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("add it with `saga`")
-    );
-    let service = || post.service("math").state(1_u32).method(square).saga("twice", twice);
+    assert!(early.sagas("twice").await.unwrap_err().to_string().contains("add it with `saga_fn`"));
+    let service = || post.service("math").state(1_u32).method(square).saga_fn(twice);
     let _service = service().start().await?;
     let _only_planned = service().build().await?;
-    post.commit(post.start_saga_on_commit("twice", "2", &2).await?).await?;
-    assert_eq!(post.start_saga("twice", "2", &3).await.unwrap_err().kind(), ErrorKind::Conflict);
-    assert_eq!(early.run_saga::<u32>("twice", "1", &2).await?, 17);
+    post.commit(post.saga("2").start_on_commit(&Twice(2)).await?).await?;
+    assert_eq!(
+        post.saga("2").start(&Twice(3)).await.map(drop).unwrap_err().kind(),
+        ErrorKind::Conflict
+    );
+    assert_eq!(early.saga("1").run(&Twice(2)).await?, 17);
     Ok(())
 }
 
@@ -171,7 +171,7 @@ async fn a_missing_store_fails_before_any_work() -> Handled {
     for error in [
         post.submit(&Square(1)).await.unwrap_err().to_string(),
         post.service("math").task(square).start().await.unwrap_err().to_string(),
-        post.service("math").saga("square", square).start().await.unwrap_err().to_string(),
+        post.service("math").sagas(|sagas| sagas).start().await.unwrap_err().to_string(),
         post.service("math").schedule(hourly).start().await.unwrap_err().to_string(),
     ] {
         assert!(error.contains("Postrider::connect_with_store"), "{error}");

@@ -166,10 +166,14 @@ async fn retries_of_a_task_on_any_instance_send_nothing_again() {
 #[tokio::test(start_paused = true)]
 async fn retries_of_a_local_step_send_nothing_again() {
     let (post, log) = (with_store(&transport()), Log::default());
-    let order = async |saga: Saga, (): ()| saga.step("send", send_each_kind, Order(1)).await;
-    let shop = post.service("shop").state(log.clone()).saga("order", order);
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("order")]
+    struct Place;
+
+    let order = async |saga: Saga, _: Place| saga.step("send", send_each_kind, Order(1)).await;
+    let shop = post.service("shop").state(log.clone()).saga_fn(order);
     let _services = (receivers(&post, &log).await, shop.start().await.unwrap());
-    post.start_saga("order", "1", &()).await.unwrap();
+    post.saga("1").start(&Place).await.unwrap();
     assert_sent_once(&post, &log).await;
 }
 

@@ -70,7 +70,7 @@ async fn migrations_can_be_run_by_another_user() {
     let store = PostgresStore::connect(&url).await.unwrap();
     let item = ItemChange::put("k", "1", "").expect(Expected::Absent);
     store.commit(publish("k", "1").append("j", 1, "").item(item)).await.unwrap();
-    assert_eq!(store.messages(0, 10).await.unwrap().len(), 1);
+    assert_eq!(store.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 1);
     drop(store);
     database.delete().await;
     execute(&server_url(), &format!("drop role {role}")).await;
@@ -139,7 +139,11 @@ async fn changes_join_transactions_of_other_drivers() {
         }
         let orders: i64 =
             sqlx::query_scalar("select count(*) from orders").fetch_one(&mut client).await.unwrap();
-        assert_eq!((orders, store.messages(0, 10).await.unwrap().len()), (1, 1), "{succeeds}");
+        assert_eq!(
+            (orders, store.outbox(&OutboxQuery::all(10)).await.unwrap().len()),
+            (1, 1),
+            "{succeeds}"
+        );
     }
     database.delete().await;
 }
@@ -160,7 +164,7 @@ async fn changes_join_transactions_of_diesel() {
         };
         let created = client.transaction::<_, diesel::result::Error, _>(create).await;
         assert_eq!(created.is_ok(), succeeds, "{created:?}");
-        assert_eq!(store.messages(0, 10).await.unwrap().len(), 1);
+        assert_eq!(store.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 1);
     }
     database.delete().await;
 }
@@ -179,9 +183,9 @@ async fn messages_with_the_same_key_wait_for_open_transactions() {
     assert!(timeout(Duration::from_millis(200), &mut same_key).await.is_err());
     tx.commit().await.unwrap();
     same_key.await.unwrap();
-    let messages = store.messages(0, 10).await.unwrap();
+    let messages = store.outbox(&OutboxQuery::all(10)).await.unwrap();
     let bodies: Vec<_> =
-        messages.iter().map(|message| message.envelope().unwrap().message.body).collect();
+        messages.iter().map(|message| message.message.envelope().unwrap().message.body).collect();
     assert_eq!(bodies, ["first", "other", "second"]);
     database.delete().await;
 }
@@ -412,10 +416,10 @@ async fn each_schema_has_its_own_tables_functions_and_locks() {
     for store in others.iter().chain([&database.open().await]) {
         store.commit(changes.clone()).await.unwrap();
         store.commit(changes.clone().erase_stream("s")).await.unwrap();
-        assert_eq!(store.messages(0, 10).await.unwrap().len(), 2);
+        assert_eq!(store.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 2);
     }
     client.batch_execute("commit").await.unwrap();
-    assert_eq!(billing.messages(0, 10).await.unwrap().len(), 1);
+    assert_eq!(billing.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 1);
     assert_eq!(billing.item("postrider.k", "a").await.unwrap().unwrap().version, 1);
     database.delete().await;
 }
@@ -431,9 +435,9 @@ async fn a_shared_store_joins_a_transaction_in_its_own_schema() {
         let mut tx = connection.begin().await.unwrap();
         let changes = to_json(&publish("a", "")).unwrap();
         sqlx::query(statement).bind(changes).execute(&mut *tx).await.unwrap();
-        assert!(store.messages(0, 10).await.unwrap().is_empty());
+        assert!(store.outbox(&OutboxQuery::all(10)).await.unwrap().is_empty());
         tx.commit().await.unwrap();
-        assert_eq!(store.messages(0, 10).await.unwrap().len(), 1);
+        assert_eq!(store.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 1);
     }
     connection.close().await.unwrap();
     database.delete().await;
@@ -533,14 +537,14 @@ async fn plans_for_empty_tables_do_not_read_a_later_backlog() {
             store.commit(Changes::new().item(saga.expect(Expected::Version(1)))).await.unwrap();
             assert_eq!(
                 store
-                    .claim_in("saga", slice::from_ref(&lane), owner, lease, 10)
+                    .claim_in("saga", Some(slice::from_ref(&lane)), owner, lease, 10)
                     .await
                     .unwrap()
                     .len(),
                 1
             );
             store.renew("saga", owner, lease).await.unwrap();
-            store.claim("saga", owner, lease, 10).await.unwrap();
+            store.claim_in("saga", None, owner, lease, 10).await.unwrap();
             store
                 .commit(
                     Changes::new()

@@ -44,7 +44,7 @@ mod tag_own_postgres {
     }
 
     async fn assert_unavailable(store: &PostgresStore) {
-        let claimed = store.claim("k", Uuid::nil(), MAX_WAIT, 1).await;
+        let claimed = store.claim_in("k", None, Uuid::nil(), MAX_WAIT, 1).await;
         let renewed = store.renew("k", Uuid::nil(), MAX_WAIT).await;
         for error in
             [claimed.unwrap_err(), renewed.unwrap_err(), store.commit(entry(2)).await.unwrap_err()]

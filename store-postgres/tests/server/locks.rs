@@ -5,7 +5,9 @@ use std::{fmt::Display, pin::pin, time::Duration};
 use chrono::DateTime;
 use futures_util::{StreamExt, future::join_all, poll, stream::FuturesUnordered};
 use postrider_core::{Address, Envelope, ErrorKind, Message};
-use postrider_patterns::store::{Changes, EventQuery, EventRecord, ItemChange, ItemQuery, Store};
+use postrider_patterns::store::{
+    Changes, EventQuery, EventRecord, ItemChange, ItemQuery, OutboxQuery, Store,
+};
 use postrider_store_postgres::to_json;
 use tokio::time::timeout;
 use tokio_postgres::Client;
@@ -87,11 +89,11 @@ async fn a_locked_key_delays_only_its_own_commits_and_keeps_their_order() {
     )
     .await;
 
-    let messages = store.messages(0, 1_000).await.unwrap();
+    let messages = store.outbox(&OutboxQuery::all(1_000)).await.unwrap();
     for (key, expected) in [("a", &["1", "2", "5"][..]), ("b", &["3", "4"])] {
-        let messages = messages.iter().filter(|message| message.key == key);
+        let messages = messages.iter().filter(|message| message.message.key == key);
         let bodies: Vec<_> =
-            messages.map(|message| message.envelope().unwrap().message.body).collect();
+            messages.map(|message| message.message.envelope().unwrap().message.body).collect();
         assert_eq!(bodies, expected);
     }
     database.delete().await;
@@ -162,7 +164,10 @@ async fn a_commit_with_many_keys_is_stored_whole_or_not_at_all() {
     store.commit(changes.clone()).await.unwrap();
     let error = store.commit(changes.clone().and(put("b", ""))).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
-    assert_eq!(store.messages(0, 10_000).await.unwrap().len(), changes.messages.len());
+    assert_eq!(
+        store.outbox(&OutboxQuery::all(10_000)).await.unwrap().len(),
+        changes.messages.len()
+    );
     assert_eq!(store.count_items("k").await.unwrap(), 1);
     database.delete().await;
 }

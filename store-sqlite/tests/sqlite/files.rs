@@ -9,7 +9,7 @@ use std::{
 
 use futures_util::future::try_join_all;
 use postrider_core::{Address, Envelope, ErrorKind, Message};
-use postrider_patterns::store::{Changes, Expected, ItemChange, ItemQuery, Store};
+use postrider_patterns::store::{Changes, Expected, ItemChange, ItemQuery, OutboxQuery, Store};
 use postrider_store_sqlite::{MIGRATIONS, SqliteStore, rusqlite::Connection};
 use postrider_testkit::durability;
 use tempfile::TempDir;
@@ -65,8 +65,8 @@ async fn a_damaged_message_does_not_hide_the_others() {
     Connection::open(&path).unwrap().execute(insert, []).unwrap();
     let message = Envelope::new(Address::queue("q"), Message::new("1"));
     store.commit(Changes::new().publish("a", message.clone())).await.unwrap();
-    let messages = store.messages(0, 10).await.unwrap();
-    let envelopes: Vec<_> = messages.iter().map(|message| message.envelope().ok()).collect();
+    let messages = store.outbox(&OutboxQuery::all(10)).await.unwrap();
+    let envelopes: Vec<_> = messages.iter().map(|queued| queued.message.envelope().ok()).collect();
     assert_eq!(envelopes, [None, Some(message)]);
 }
 
@@ -212,7 +212,7 @@ async fn own_tables_and_changes_are_committed_together() {
 
     let conflict = store.transaction(order(8)).await.unwrap_err();
     assert!(conflict.to_string().contains("expected Absent"), "{conflict}");
-    assert_eq!(store.messages(0, 10).await.unwrap().len(), 1);
+    assert_eq!(store.outbox(&OutboxQuery::all(10)).await.unwrap().len(), 1);
     assert_eq!(store.items(&ItemQuery::new("order", 10)).await.unwrap().len(), 1);
     let orders = |tx: &postrider_store_sqlite::Transaction<'_>| {
         Ok::<_, AnyError>(

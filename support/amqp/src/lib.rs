@@ -134,7 +134,6 @@ mod blocked_runtime;
 mod client;
 mod connection_url;
 mod consumer;
-mod credentials;
 pub mod delay;
 #[cfg_attr(not(feature = "tls"), path = "no_encryption.rs")]
 mod encryption;
@@ -146,7 +145,6 @@ mod lent_link;
 mod lock;
 mod lost_exchange;
 mod majority;
-mod options;
 mod outgoing;
 mod permission;
 mod prefetch;
@@ -165,7 +163,6 @@ mod subscription;
 mod supervisor;
 #[cfg(test)]
 mod tests;
-mod tls;
 mod token;
 mod transport;
 mod turns;
@@ -179,7 +176,6 @@ pub use arguments::{Argument, difference, exchange_arguments, queue_arguments};
 pub use client::{Client, ClientHandle};
 pub use connection_url::ConnectionUrl;
 pub use consumer::ConsumerState;
-pub use credentials::Credentials;
 pub use delay::retry::{queue_retry_delay, retry_later};
 pub use encryption::Encryption;
 pub use endpoint::{Endpoint, Node};
@@ -188,8 +184,8 @@ pub use error::{
     no_answer, undeletable_queue,
 };
 pub use lock::lock;
-pub use options::Options;
 pub use outgoing::OutgoingBytes;
+pub use postrider_core::options::{Credentials, Options, Tls};
 pub use prefetch::Prefetch;
 pub use protocol::{
     Administration, Call, Connection, Connector, FoundQueue, PublisherLink, QueueProperties,
@@ -201,7 +197,6 @@ pub use recovery::resume;
 pub use socket::{Stream, connect, connect_error};
 pub use status::ConnectionStatus;
 pub use subscription::{Changes, Subscription};
-pub use tls::Tls;
 pub use transport::AmqpTransport;
 pub use turns::{QueueRequest, Turn, Turns};
 pub use unacked::{Ack, Delivered};

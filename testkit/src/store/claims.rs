@@ -7,7 +7,7 @@ use futures_util::future;
 use postrider_core::{Env, ErrorKind};
 use postrider_patterns::{
     idempotency::{Claim, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore},
-    store::{Changes, Expected, Item, ItemChange, OutlookQuery, Store, StoreFeature},
+    store::{Changes, Expected, Item, ItemChange, OutlookQuery, Store},
 };
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -211,11 +211,7 @@ async fn the_outlook_shows_what_is_due(database: Database) {
         let [items, outbox] = other.outlook(&queries).await.unwrap().try_into().unwrap();
         let found = [items.exists, items.is_due, outbox.exists, outbox.is_due];
         let expected = [exists, is_due, has_messages, has_messages];
-        if other.supports(StoreFeature::Outlook) {
-            assert_eq!((found, items.versions), (expected, Some(versions)));
-        } else {
-            assert!(found.into_iter().zip(expected).all(|(found, is_true)| found || !is_true));
-        }
+        assert_eq!((found, items.versions), (expected, Some(versions)));
     };
     assert_outlook(false, false, 0, false).await;
     store.commit(Changes::new().item(put("never", "data"))).await.unwrap();

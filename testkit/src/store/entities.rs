@@ -4,8 +4,7 @@ use futures_util::future;
 use postrider_core::ErrorKind;
 use postrider_patterns::{
     Aggregate, Changes, Entity, Event, HandlerError, Repository, View,
-    event_sourcing::ConcurrencyError,
-    store::{EventQuery, StoreFeature},
+    event_sourcing::ConcurrencyError, store::EventQuery,
 };
 use serde::{Deserialize, Serialize};
 
@@ -90,9 +89,6 @@ async fn an_erased_entity_leaves_no_events_snapshot_or_rows(database: Database) 
     let mut late = counters.load("ann").await.unwrap();
 
     let erased = counters.erase("ann", Changes::new().item(names.delete("Ann Lee"))).await;
-    if !store.supports(StoreFeature::ErasedStreams) {
-        return assert_eq!(erased.unwrap_err().kind(), ErrorKind::Unsupported);
-    }
     erased.unwrap();
     count(&mut late).unwrap();
     assert_eq!(counters.save(&mut late).await.unwrap_err().kind(), ErrorKind::Conflict);
@@ -107,9 +103,6 @@ async fn an_erased_entity_leaves_no_events_snapshot_or_rows(database: Database) 
 
 async fn an_erasure_and_concurrent_updates_do_not_mix(database: Database) {
     let stores = [database.open().await, database.open().await];
-    if !stores[0].supports(StoreFeature::ErasedStreams) {
-        return;
-    }
     let counts = View::<u64>::new("counts", &stores[0]);
     let [writer, eraser] = stores.each_ref().map(|store| {
         let counters = Repository::<Counter>::new(store).with_snapshots(1);

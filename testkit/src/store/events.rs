@@ -11,9 +11,7 @@ use std::{
 use chrono::DateTime;
 use futures_util::future;
 use postrider_core::ErrorKind;
-use postrider_patterns::store::{
-    Changes, EventQuery, EventRecord, Store, StoreFeature, StoredEvent,
-};
+use postrider_patterns::store::{Changes, EventQuery, EventRecord, Store, StoredEvent};
 use tokio::task::yield_now;
 use uuid::Uuid;
 
@@ -170,9 +168,6 @@ async fn followers_of_the_log_see_each_event_once_and_in_order(database: Databas
 
 async fn erased_streams_leave_no_events(database: Database) {
     let store = &*database.open().await;
-    if !store.supports(StoreFeature::ErasedStreams) {
-        return;
-    }
     commit(store, Changes::new().event(event("ab", 1)).event(event("a", 1)).event(event("a", 2)))
         .await;
     let last = stream(store, "a").await[1].position;

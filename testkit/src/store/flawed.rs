@@ -10,18 +10,20 @@ use std::{
     },
 };
 
-use bytes::Bytes;
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Changes, EventQuery, Expected, InMemoryStore, Item, ItemChange, ItemQuery, OutboxMessage,
-    StoredEvent, encode_envelope,
+    OutboxQuery, QueuedMessage, StoredEvent, Tenant, encode_envelope,
 };
 use tokio::{sync::watch, task::yield_now};
 use uuid::Uuid;
 
 use super::*;
-use crate::lock;
+use crate::{
+    hooks::{Claim, HookedStore, Hooks},
+    lock,
+};
 
 /// The position of the event that becomes visible late. Only the test of projections writes so many.
 const LONG_GAP: u64 = 1_000;
@@ -46,7 +48,7 @@ enum Flaw {
 #[derive(Debug)]
 struct FlawedStore {
     flaw: Flaw,
-    store: InMemoryStore,
+    store: Arc<dyn Store>,
     last_id: AtomicU64,
     /// The highest position that a follower of the log has read.
     last_read: watch::Sender<u64>,
@@ -144,9 +146,8 @@ impl FlawedStore {
     }
 }
 
-#[async_trait]
-impl Store for FlawedStore {
-    async fn commit(&self, mut changes: Changes) -> Result<()> {
+impl Hooks for FlawedStore {
+    async fn commit(&self, _: Arc<dyn Store>, mut changes: Changes) -> Result<()> {
         match self.flaw {
             Flaw::SeparateTransactions => return self.commit_separately(changes).await,
             Flaw::ComparesFirst => return self.compare_first(changes).await,
@@ -163,7 +164,7 @@ impl Store for FlawedStore {
         self.store.commit(changes).await
     }
 
-    async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
+    async fn events(&self, _: Arc<dyn Store>, query: &EventQuery) -> Result<Vec<StoredEvent>> {
         match self.flaw {
             Flaw::NumbersFirst if query.stream.is_none() => {
                 let log = lock(&self.log);
@@ -180,43 +181,29 @@ impl Store for FlawedStore {
         }
     }
 
-    async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
-        self.store.journal(name, from, max).await
+    async fn claim(&self, store: Arc<dyn Store>, claim: Claim) -> Result<Vec<Item>> {
+        match self.flaw {
+            Flaw::ClaimsInTwoSteps => {
+                self.claim_in_two_steps(&claim.kind, claim.owner, claim.lease, claim.max).await
+            }
+            _ => claim.on(&*store).await,
+        }
     }
 
-    async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
-        self.store.items(query).await
-    }
-
-    async fn count_items(&self, kind: &str) -> Result<u64> {
-        self.store.count_items(kind).await
-    }
-
-    async fn claim(
+    async fn outbox(
         &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
+        store: Arc<dyn Store>,
+        query: &OutboxQuery,
+    ) -> Result<Vec<QueuedMessage>> {
+        let queued =
+            |message: &OutboxMessage| QueuedMessage::new(message.clone(), Tenant::default(), None);
         match self.flaw {
-            Flaw::ClaimsInTwoSteps => self.claim_in_two_steps(kind, owner, lease, max).await,
-            _ => self.store.claim(kind, owner, lease, max).await,
+            Flaw::NumbersFirst => Ok(lock(&self.outbox).values().map(queued).collect()),
+            _ => store.outbox(query).await,
         }
     }
 
-    async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
-        self.store.renew(kind, owner, lease).await
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        match self.flaw {
-            Flaw::NumbersFirst => Ok(lock(&self.outbox).values().cloned().collect()),
-            _ => self.store.messages(after, max).await,
-        }
-    }
-
-    fn subscribe(&self) -> watch::Receiver<()> {
+    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
         match self.flaw {
             Flaw::NotifiesFirst => self.work.subscribe(),
             _ => self.store.subscribe(),
@@ -224,7 +211,7 @@ impl Store for FlawedStore {
     }
 }
 
-struct FlawedDatabase(Arc<FlawedStore>);
+struct FlawedDatabase(Arc<dyn Store>);
 
 #[async_trait]
 impl TestDatabase for FlawedDatabase {
@@ -235,9 +222,10 @@ impl TestDatabase for FlawedDatabase {
 
 /// Runs a test on one thread, so that the result is the same each time.
 fn passes(test: &Test, flaw: Flaw) -> bool {
-    let store = FlawedStore {
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::default());
+    let flawed = FlawedStore {
         flaw,
-        store: InMemoryStore::default(),
+        store: Arc::clone(&store),
         last_id: AtomicU64::new(0),
         last_read: watch::Sender::default(),
         has_long_gap: AtomicBool::new(false),
@@ -245,7 +233,7 @@ fn passes(test: &Test, flaw: Flaw) -> bool {
         log: Mutex::default(),
         work: watch::Sender::default(),
     };
-    let database = Arc::new(FlawedDatabase(Arc::new(store)));
+    let database = Arc::new(FlawedDatabase(HookedStore::new(&store, flawed)));
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(AssertUnwindSafe((test.run)(database)).catch_unwind()).is_ok()
 }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use chrono::DateTime;
-use postrider_patterns::store::{
-    Changes, ItemChange, Lane, OutboxQuery, Store, StoreFeature, Tenant,
-};
+use postrider_patterns::store::{Changes, ItemChange, Lane, OutboxQuery, Store, Tenant};
 use uuid::Uuid;
 
 use super::{
@@ -64,9 +62,6 @@ async fn selects_messages_by_key(database: Database) {
 
 async fn selects_messages_by_tenant_with_their_predecessors(database: Database) {
     let store = &*database.open().await;
-    if !store.supports(StoreFeature::Tenants) {
-        return;
-    }
     let new = [("a", "k"), ("b", "k"), ("a", "k"), ("", "k"), ("b", "k"), ("a", "other")];
     let [a1, b1, a2, none, b2, other] = publish(store, new).await;
     assert_eq!(select(store, of(&["a"])).await, [(a1, None), (a2, Some(a1)), (other, None)]);
@@ -85,9 +80,6 @@ async fn selects_messages_by_tenant_with_their_predecessors(database: Database) 
 
 async fn claims_only_in_the_given_lanes(database: Database) {
     let store = &*database.open().await;
-    if !store.supports(StoreFeature::Tenants) {
-        return;
-    }
     // Stores may have an index for sagas.
     for kind in ["saga", KIND] {
         let due = |key: &str, second| {
@@ -108,7 +100,7 @@ async fn claims_only_in_the_given_lanes(database: Database) {
 
         let (lanes, owner) = ([lane("a", "order"), Lane::default()], Uuid::from_u128(1));
         let claim = async |max| -> Vec<String> {
-            let items = store.claim_in(kind, &lanes, owner, LEASE, max).await.unwrap();
+            let items = store.claim_in(kind, Some(&lanes), owner, LEASE, max).await.unwrap();
             assert!(items.iter().all(|item| item.owner == Some(owner) && item.version > 1));
             items.into_iter().map(|item| item.key).collect()
         };
@@ -123,9 +115,6 @@ async fn claims_only_in_the_given_lanes(database: Database) {
 
 async fn counts_and_reassigns_work(database: Database) {
     let store = &*database.open().await;
-    if !store.supports(StoreFeature::Tenants) {
-        return;
-    }
     publish(store, [("a", "k"), ("a", "l"), ("b", "k"), ("", "k")]).await;
     let changes = Changes::new()
         .item(ItemChange::put("saga", "1", "").in_lane(lane("a", "order")))

@@ -36,7 +36,11 @@ impl Encoding<Self> for Quote {
     }
 }
 
-async fn order(saga: Saga, (): ()) -> Result<u32, HandlerError> {
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("order", output = u32)]
+struct Order;
+
+async fn order(saga: Saga, _: Order) -> Result<u32, HandlerError> {
     let price = saga.request(&Quote(7)).await?;
     Ok(price + saga.signal::<u32>("tip").await?)
 }
@@ -48,7 +52,7 @@ fn connect(store: &Arc<dyn Store>, env: Env) -> Postrider {
 
 fn shop(post: &Postrider) -> ServiceBuilder {
     let leap_day = Schedule::cron("leap day", "0 2 29 2 *").submit(|_| Refresh(String::new()));
-    post.service("shop").saga("order", order).schedule(leap_day)
+    post.service("shop").saga_fn(order).schedule(leap_day)
 }
 
 fn options() -> SubmitOptions {
@@ -80,7 +84,7 @@ pub async fn write(url: &str) {
     let post = connect(&postrider::store(url).await.unwrap(), Env::system());
     let quote = async |Quote(count): Quote| Ok::<_, HandlerError>(u32::from(count) * 100);
     let running = shop(&post).method(quote).start().await.unwrap();
-    post.start_saga("order", "7", &()).await.unwrap();
+    post.saga("7").start(&Order).await.unwrap();
     let sagas = SagaClient::new(post.store().unwrap());
     wait_until("the saga has its price", async || {
         sagas.details("7").await.unwrap().unwrap().journal.len() == 2
@@ -136,7 +140,7 @@ pub async fn resume(store: &Arc<dyn Store>, env: &Env) {
     // Without the method `quote`, only the journal has the price.
     let running = shop(&post).task(refresh).run_time_schedules().start().await.unwrap();
     SagaClient::new(post.store().unwrap()).signal("7", "tip", &5).await.unwrap();
-    let total = timeout(TIMEOUT, post.run_saga::<u32>("order", "7", &())).await;
+    let total = timeout(TIMEOUT, post.saga("7").run(&Order)).await;
     assert_eq!(total.expect("the end of the saga").unwrap(), 705);
     let has_all = |log: &Vec<String>| {
         ["debounced", "latest tick", "each tick"].iter().all(|text| log.iter().any(|it| it == text))

@@ -7,9 +7,10 @@ use std::{
 };
 
 use postrider::{
-    CallOptions, Changes, CommandBus, Context, HandlerError, Request, RpcClient, RpcError,
-    RpcServer, Store, SubmitOptions, Task, TaskWithResult, Transport, WorkQueue, Worker,
+    CallOptions, Changes, Context, HandlerError, Request, RpcClient, RpcError, RpcServer, Store,
+    SubmitOptions, Task, TaskWithResult, Transport, WorkQueue, Worker,
     core::{Env, PublisherExt, PublisherOptions},
+    cqrs::CommandBus,
     idempotency::{
         Claim, ClaimStatus, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore, Withdrawal,
     },

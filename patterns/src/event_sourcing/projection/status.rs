@@ -69,6 +69,7 @@ impl ProjectionStatus {
     }
 
     /// Describes the [missed](Self::missed) events and their repair, to follow the name of the projection.
+    #[doc(hidden)]
     #[must_use]
     pub fn describe_missed(&self) -> Option<String> {
         if self.has_missed_erasure() {

@@ -234,7 +234,7 @@ pub struct SagaPage {
 pub struct SagaDetails {
     /// The state.
     pub info: SagaInfo,
-    /// The journal. Collect it into a [`Progress`](crate::saga::Progress) for the status of each step.
+    /// The journal.
     pub journal: Vec<JournalEntry>,
     /// The failed attempts in the order of their steps, also of steps that have succeeded since.
     pub attempts: Vec<FailedAttempts>,

@@ -7,8 +7,8 @@ use super::SagaClient;
 use crate::{
     saga::format::{FINISHED, FailureRecord, Lanes, PAGE, SagaInfo, UNFINISHED, is_parked},
     store::{
-        Backlog, Counting, Item, ItemQuery, Lane, SagaGroup, Store, StoreFeature,
-        kinds::FAILING_SAGA, sagas_up_to_many,
+        Backlog, Counting, Item, ItemQuery, Lane, SagaGroup, Store, kinds::FAILING_SAGA,
+        sagas_up_to_many,
     },
 };
 
@@ -137,7 +137,7 @@ impl Survey<'_> {
     }
 
     pub(crate) async fn count(self, kind: &str) -> Result<u64> {
-        if self.lanes.is_none() || !self.store.supports(StoreFeature::Tenants) {
+        if self.lanes.is_none() {
             return self.store.count_items(kind).await;
         }
         Ok(sum(&self.own(self.counting.backlog(self.store, kind).await?)))

@@ -14,7 +14,7 @@ use crate::{
             is_parked, lane_of_others, parked, patch_lane, read_attempts, read_journal,
         },
     },
-    store::{Changes, Expected, Item, ItemChange, StoreFeature, kinds::FAILING_SAGA},
+    store::{Changes, Expected, Item, ItemChange, kinds::FAILING_SAGA},
 };
 
 /// The delay until an instance tries again to read a saga that was stored by a newer release.
@@ -97,9 +97,6 @@ impl Instance {
             let mark =
                 mark.as_ref().and_then(FailureRecord::from_item).map(|record| record.attempts);
             saga.handle(Trigger::FailuresRead(attempts, mark), now);
-        }
-        if !store.supports(StoreFeature::Tenants) {
-            return Ok(Some(saga));
         }
         let lack = match &unknown_patch {
             Some(patch) => {

@@ -14,10 +14,7 @@ use crate::{
         client::{Attendance, PROGRAM},
         format::{UNFINISHED, patched_function, unparked},
     },
-    store::{
-        ABSENT_AFTER, Backlog, Counting, Lane, PRESENCE_INTERVAL, Reporter, StoreFeature, Tenant,
-        Tenants,
-    },
+    store::{ABSENT_AFTER, Backlog, Counting, Lane, PRESENCE_INTERVAL, Reporter, Tenant, Tenants},
 };
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
@@ -46,9 +43,6 @@ impl Instance {
 
     /// Runs until the instance stops.
     pub(super) async fn attend(&self) {
-        if !self.store.supports(StoreFeature::Tenants) {
-            return;
-        }
         let mut survey = Survey {
             available_since: self.env.now(),
             last_success: self.env.now(),

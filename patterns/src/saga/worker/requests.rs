@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::instance::Instance;
 use crate::{
     background::Backoff,
-    codec::{Codec, CodecError, FiniteJson},
+    codec::{Codec, CodecError, FiniteJson, Limits},
     consumer::{
         DeadLetterWriter, Disposition, HandlerRunner, Process, Received, Retries, RetryMode,
         RetryPolicy, Runner, Running, Settings,
@@ -69,11 +69,11 @@ fn decode(message: &Message) -> Result<Request, CodecError> {
         #[serde(rename = "compensate_data")]
         _compensation: Option<FiniteJson>,
     }
-    let (content_type, body) = (message.content_type.as_deref(), &message.body);
-    let request = Codec::decode(content_type, body)?;
-    let is_start = matches!(request, Request::ExecuteSaga { .. });
-    if is_start && Codec::of(content_type, body)? == Codec::MessagePack {
-        Codec::decode::<Numbers>(content_type, body)?;
+    let (body, limits) = (&message.body, Limits::default());
+    let codec = Codec::of(message.content_type.as_deref(), body)?;
+    let request = codec.read_own(body, limits)?;
+    if matches!(request, Request::ExecuteSaga { .. }) && codec == Codec::MessagePack {
+        codec.read_own::<Numbers>(body, limits)?;
     }
     Ok(request)
 }

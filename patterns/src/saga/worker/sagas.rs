@@ -43,8 +43,7 @@ const HOLD_TIME: Duration = Duration::from_secs(3 * 24 * 60 * 60);
 ///
 /// Several instances of a program can use the same store. Each saga runs in one of them. If it crashes, another one
 /// continues the saga when the [lease](Self::lease) has expired. An instance claims only the sagas of its [`Tenant`] whose
-/// functions it has, so other programs can use the store too. On a store without tenants, an instance that lacks the function or
-/// a patch of a saga reports it as stuck.
+/// functions it has, so other programs can use the store too.
 ///
 /// Prefer `ServiceBuilder::saga_fn` to add a function. `ServiceBuilder::sagas` sets the options of this type.
 #[must_use = "call start"]

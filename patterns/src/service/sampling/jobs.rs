@@ -15,7 +15,7 @@ use crate::{
         snapshot::{Problem, ProblemKind, Severity},
     },
     store::{
-        Backlog, Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant,
+        Backlog, Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, Tenant,
         has_run_time_scheduler,
         kinds::{
             LINE_CHECK, PARKED_TASK, RESUMED_TASK, RUN_TIME_SCHEDULE, TASK_DISPATCH, TASK_QUEUE,
@@ -52,7 +52,7 @@ impl Sampler {
         let (store, parked_since) = (Arc::clone(store), HashMap::new());
         let mut watch = Watch { store, tenant, env, parts, parked_since, unscheduled_since: None };
         self.add(|output| async move {
-            while watch.store.supports(StoreFeature::Tenants) {
+            loop {
                 let (start, mut next) = (watch.env.now(), INTERVAL);
                 // The probe reports errors of the store.
                 if let Ok(Ok((problems, parked))) = timeout(TIMEOUT, watch.read()).await {

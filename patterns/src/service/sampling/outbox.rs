@@ -15,7 +15,7 @@ use crate::{
         snapshot::{OutboxSnapshot, Problem, ProblemKind, Severity},
     },
     store::{
-        Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, StoreFeature, Tenant, Tenants,
+        Board, Counting, ItemQuery, PRESENCE_INTERVAL, Store, Tenant, Tenants,
         kinds::{OUTBOX, PROBE, TASK_MERGE, UNPUBLISHED_MESSAGE},
         stranded, with_clock_of,
     },
@@ -97,11 +97,8 @@ impl Sampler {
     pub(in crate::service) fn absent_tenants(&mut self, store: &Arc<dyn Store>) -> Sample<()> {
         let (env, own) = (with_clock_of(store, self.transport.env()), Tenant::of(&self.transport));
         let tenants = Tenants::new(store).with_env(&env);
-        let (has_tenants, store) = (store.supports(StoreFeature::Tenants), Arc::clone(store));
+        let store = Arc::clone(store);
         self.add(|output| async move {
-            if !has_tenants {
-                return;
-            }
             let (mut first_seen, mut work) = (BTreeMap::new(), 0);
             loop {
                 let start = env.now();

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     background::repeat_on_conflict,
-    store::{Store, StoreFeature, Tenant, needs_polling},
+    store::{Store, Tenant, needs_polling},
 };
 
 /// How soon the relay asks again while messages are held.
@@ -61,8 +61,7 @@ impl Applicant {
                        the URL of the store as the broker too, as `Postrider::open` does. In a test, use the testkit or `InMemory::connect`";
             return Err(Error::new(ErrorKind::Invalid, "use the store", why));
         }
-        let is_checked =
-            store.supports(StoreFeature::Tenants) && transport.messaging_system() != "memory";
+        let is_checked = transport.messaging_system() != "memory";
         Ok(is_checked.then(|| {
             let candidate =
                 Candidate::new(store, transport, Tenant::of(transport), is_own_database);

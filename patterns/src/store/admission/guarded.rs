@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use super::{Applicant, Use};
 use crate::store::{
-    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxMessage, OutboxQuery,
-    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent, Tenant,
+    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
+    OutlookQuery, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant,
 };
 
 /// For the crate `postrider`.
@@ -109,11 +109,6 @@ impl Store for GuardedStore {
         self.inner.count_items(kind).await
     }
 
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        self.check(Use::Read).await?;
-        self.inner.messages(after, max).await
-    }
-
     async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
         self.check(Use::Read).await?;
         self.inner.outlook(queries).await
@@ -154,21 +149,10 @@ impl Store for GuardedStore {
         self.inner.commit(changes).await
     }
 
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        self.check(Use::Write).await?;
-        self.inner.claim(kind, owner, lease, max).await
-    }
-
     async fn claim_in(
         &self,
         kind: &str,
-        lanes: &[Lane],
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
@@ -221,10 +205,6 @@ impl Store for GuardedStore {
 
     fn stalled_for(&self, recovery: Duration) -> Duration {
         self.inner.stalled_for(recovery)
-    }
-
-    fn supports(&self, feature: StoreFeature) -> bool {
-        self.inner.supports(feature)
     }
 
     fn backend(&self) -> Option<&dyn Any> {

@@ -13,7 +13,7 @@ use postrider_core::{Env, Escaped, sync::lock};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::report::Reports;
-use crate::store::{Outlook, OutlookQuery, Store, StoreFeature, kinds::OUTBOX, needs_polling};
+use crate::store::{Outlook, OutlookQuery, Store, kinds::OUTBOX, needs_polling};
 
 /// With the address of each store, which no other store can have while the board keeps it.
 static BOARDS: Mutex<Vec<(usize, Weak<Board>)>> = Mutex::new(Vec::new());
@@ -91,7 +91,7 @@ impl Board {
 
     /// Also returns until when the outlook is the same, if it is shared.
     async fn outlook(&self, query: &OutlookQuery) -> (Outlook, Option<Instant>) {
-        if !self.is_polled() || !self.store.supports(StoreFeature::Outlook) {
+        if !self.is_polled() {
             return (Outlook::UNKNOWN, None);
         }
         if let Some(known) = self.recent(query) {

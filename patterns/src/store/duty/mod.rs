@@ -18,10 +18,12 @@ mod table;
 use std::{
     future::pending,
     mem,
+    pin::{Pin, pin},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
 use tokio::{
     sync::{Notify, watch},
@@ -136,10 +138,7 @@ impl<'a> Duty<'a> {
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
-        let items = match lanes {
-            Some(lanes) => self.store().claim_in(self.kind, lanes, owner, lease, max).await?,
-            None => self.store().claim(self.kind, owner, lease, max).await?,
-        };
+        let items = self.store().claim_in(self.kind, lanes, owner, lease, max).await?;
         let keys = items.iter().take(report::MAX_ITEMS).map(|it| it.key.clone()).collect();
         *self.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Claimed { keys, lease };
         Ok(items)
@@ -172,7 +171,7 @@ impl<'a> Duty<'a> {
     }
 
     /// As [`run`](Self::run). The end of `wake` also starts a round.
-    pub(crate) async fn run_or<W: Future, F>(
+    pub(crate) async fn run_or<W: Future + Send, F>(
         &self,
         stop: &CancellationToken,
         wake: impl Fn() -> W,
@@ -201,21 +200,32 @@ impl<'a> Duty<'a> {
             if !is_conflict {
                 backoff = BACKOFF;
             }
-            let woken = async {
-                tokio::select! {
-                    biased;
-                    () = self.wait_for_work(&mut work) => {}
-                    _woken = wake() => {}
-                }
-                self.gather().await;
-            };
+            self.wait(&mut work, stop, pin!(wake().map(drop)), limit).await;
+        }
+    }
+
+    /// Waits for the next round. It is not generic, so that all duties share its code.
+    async fn wait(
+        &self,
+        work: &mut watch::Receiver<()>,
+        stop: &CancellationToken,
+        wake: Pin<&mut (dyn Future<Output = ()> + Send)>,
+        limit: Option<Duration>,
+    ) {
+        let woken = async {
             tokio::select! {
                 biased;
-                () = stop.cancelled() => {}
-                () = self.alarm() => {}
-                () = woken => {}
-                () = async { sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
+                () = self.wait_for_work(work) => {}
+                () = wake => {}
             }
+            self.gather().await;
+        };
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = self.alarm() => {}
+            () = woken => {}
+            () = async { sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
         }
     }
 

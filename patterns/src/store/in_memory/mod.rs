@@ -2,6 +2,7 @@ mod items;
 mod outbox;
 
 use std::{
+    any::Any,
     collections::{BTreeMap, HashMap},
     fmt, iter,
     ops::Bound,
@@ -18,9 +19,9 @@ use uuid::Uuid;
 
 use self::{items::Items, outbox::Outbox};
 use super::{
-    Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, ItemSearch, Lane, OutboxMessage,
-    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoreFeature, StoredEvent,
-    Tenant, check_stream, encode_envelope, kinds,
+    Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, ItemSearch, Lane, OutboxQuery,
+    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant, check_stream,
+    encode_envelope, kinds,
 };
 
 /// Keeps durable state in the memory of this process, for tests and simulations. It is lost when the process ends.
@@ -120,18 +121,14 @@ impl Store for InMemoryStore {
         Ok(state.kinds.get(&query.kind).map(|items| items.select(query)).unwrap_or_default())
     }
 
-    async fn count_items(&self, kind: &str) -> Result<u64> {
-        Ok(self.state().kinds.get(kind).map_or(0, |items| items.len() as u64))
+    async fn item(&self, kind: &str, key: &str) -> Result<Option<Item>> {
+        // The key sorts before longer ones that begin with it.
+        let first = self.items(&ItemQuery::new(kind, 1).with_prefix(key)).await?.pop();
+        Ok(first.filter(|item| item.key == key))
     }
 
-    async fn claim(
-        &self,
-        kind: &str,
-        owner: Uuid,
-        lease: Duration,
-        max: usize,
-    ) -> Result<Vec<Item>> {
-        Ok(self.claim_due(kind, None, owner, lease, max))
+    async fn count_items(&self, kind: &str) -> Result<u64> {
+        Ok(self.state().kinds.get(kind).map_or(0, |items| items.len() as u64))
     }
 
     async fn renew(&self, kind: &str, owner: Uuid, lease: Duration) -> Result<()> {
@@ -143,10 +140,6 @@ impl Store for InMemoryStore {
             self.work.send_replace(());
         }
         Ok(())
-    }
-
-    async fn messages(&self, after: u64, max: usize) -> Result<Vec<OutboxMessage>> {
-        Ok(self.state().outbox.messages(after, max))
     }
 
     fn subscribe(&self) -> watch::Receiver<()> {
@@ -183,8 +176,28 @@ impl Store for InMemoryStore {
         self.env.timestamp()
     }
 
-    fn supports(&self, _feature: StoreFeature) -> bool {
-        true
+    fn clock(&self) -> Option<DateTime<Utc>> {
+        None
+    }
+
+    fn last_disk_full(&self) -> Option<DateTime<Utc>> {
+        None
+    }
+
+    fn obstacle(&self) -> Option<String> {
+        None
+    }
+
+    fn refusal_timeout(&self) -> Option<Duration> {
+        None
+    }
+
+    fn stalled_for(&self, _recovery: Duration) -> Duration {
+        Duration::ZERO
+    }
+
+    fn backend(&self) -> Option<&dyn Any> {
+        None
     }
 
     async fn outbox(&self, query: &OutboxQuery) -> Result<Vec<QueuedMessage>> {
@@ -194,12 +207,12 @@ impl Store for InMemoryStore {
     async fn claim_in(
         &self,
         kind: &str,
-        lanes: &[Lane],
+        lanes: Option<&[Lane]>,
         owner: Uuid,
         lease: Duration,
         max: usize,
     ) -> Result<Vec<Item>> {
-        Ok(self.claim_due(kind, Some(lanes), owner, lease, max))
+        Ok(self.claim_due(kind, lanes, owner, lease, max))
     }
 
     async fn lane(&self, kind: &str, key: &str) -> Result<Lane> {

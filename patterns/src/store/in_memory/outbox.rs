@@ -31,11 +31,6 @@ impl Outbox {
         }
     }
 
-    pub(super) fn messages(&self, after: u64, max: usize) -> Vec<OutboxMessage> {
-        let messages = self.by_id.range((Bound::Excluded(after), Bound::Unbounded));
-        messages.take(max).map(|(_, (message, _))| message.clone()).collect()
-    }
-
     pub(super) fn select(&self, query: &OutboxQuery) -> Vec<QueuedMessage> {
         let after = (Bound::Excluded(query.after), Bound::Unbounded);
         let messages: Box<dyn Iterator<Item = &(OutboxMessage, Tenant)>> = match &query.key {
@@ -46,7 +41,7 @@ impl Outbox {
             None => Box::new(self.by_id.range(after).map(|(_, message)| message)),
         };
         messages
-            .filter(|(it, tenant)| query.tenants.contains(tenant) && query.selects_key(&it.key))
+            .filter(|(it, tenant)| query.selects(tenant, &it.key))
             .take(query.max)
             .map(|(it, tenant)| {
                 QueuedMessage::new(it.clone(), tenant.clone(), self.previous(it, tenant))

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     consumer::{Disposition, HandlerRunner, Inlet, MiddlewareStack, Process, Received},
     error::HandlerError,
-    store::{Changes, Lane, Store, StoreFeature, Tenant, kinds::LIMIT_LINE, with_clock_of},
+    store::{Changes, Lane, Store, Tenant, kinds::LIMIT_LINE, with_clock_of},
     work_queue::processor::TaskProcessor,
 };
 
@@ -69,7 +69,7 @@ impl Limiter {
         transport: &Arc<dyn Transport>,
         (queue, delivery_limit): (&str, u32),
     ) -> Option<(Arc<Self>, NewLines)> {
-        let store = store.filter(|store| store.supports(StoreFeature::Tenants))?;
+        let store = store?;
         let (lines, new_lines) = Lines::new(queue);
         let buckets = Buckets::new(Arc::clone(store), with_clock_of(store, transport.env()), lines);
         let parking = Parking::new(&buckets, Lane::new(Tenant::of(transport), queue));

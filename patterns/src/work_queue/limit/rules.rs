@@ -15,7 +15,7 @@ use crate::{
     consumer::panic_message,
     error::HandlerError,
     message::derived_id,
-    store::{Lane, Store, StoreFeature},
+    store::{Lane, Store},
     version::{Accepts, HandlerTable, Labelled},
     work_queue::{
         handler::{Params, Registered},
@@ -63,11 +63,8 @@ impl Rules {
     ) -> Vec<String> {
         let mut problems: Vec<_> =
             self.0.iter().filter_map(|limit| limit.problem()).map(str::to_owned).collect();
-        if !self.is_empty() && !store.is_some_and(|store| store.supports(StoreFeature::Tenants)) {
-            problems.push(match store {
-                None => "its limits need a store; call Worker::store".to_owned(),
-                Some(_) => "its limits need a store with the feature Tenants".to_owned(),
-            });
+        if !self.is_empty() && store.is_none() {
+            problems.push("its limits need a store; call Worker::store".to_owned());
         }
         let uses = |limit: &Limit, handler: &Accepts| match limit.keys.len() {
             0 => 1,

@@ -138,6 +138,7 @@ impl TaskInfo {
 
     /// Returns one line of the first KiB of its body: around `text` if that is there, or else the beginning of the payload.
     /// It is empty if the record has no body, as before a debounced task starts.
+    #[doc(hidden)]
     #[must_use]
     pub fn preview(&self, text: &str) -> String {
         self.excerpt.as_ref().map(|it| search::preview(&it.body_text(), text)).unwrap_or_default()
@@ -164,6 +165,7 @@ impl TaskInfo {
     /// # Errors
     ///
     /// For a merge, as [`Tasks::edit`](crate::Tasks::edit).
+    #[doc(hidden)]
     pub fn edited_payload(&self, edit: &PayloadEdit) -> postrider_core::Result<ReadableBody> {
         Ok(ReadableBody::new(None, edit.apply(self.body.as_deref())?.as_bytes()))
     }
@@ -189,6 +191,7 @@ impl TaskInfo {
     }
 
     /// Returns the result as JSON, if the task has one.
+    #[doc(hidden)]
     #[must_use]
     pub fn readable_result(&self) -> Option<ReadableBody> {
         let Output { content_type, body } = self.result.as_ref()?;

@@ -14,7 +14,7 @@ use crate::{
     io::{Need, declare_quietly},
     message::status_queue,
     store::{
-        Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, StoreFeature, Tenant,
+        Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, Tenant,
         kinds::{
             CHANGE, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_KEY_END, TASK_QUEUE,
             TASK_WORKER,
@@ -141,7 +141,7 @@ impl Work {
     async fn try_announce(&self) -> Result<()> {
         let (store, tenant) = (&self.records.store, Tenant::of(&self.transport));
         let key = tenant.item_key(&self.queue);
-        if !store.supports(StoreFeature::Tenants) || store.item(TASK_QUEUE, &key).await?.is_some() {
+        if store.item(TASK_QUEUE, &key).await?.is_some() {
             return Ok(());
         }
         let mark = ItemChange::put(TASK_QUEUE, key, "").in_lane(Lane::new(tenant, &*self.queue));

@@ -20,8 +20,8 @@ use super::{
 use crate::{
     io::from_outbox,
     store::{
-        Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Store, StoreFeature,
-        Tenant, decode, decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
+        Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Store, Tenant, decode,
+        decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
     },
     work_queue::options::Merge,
 };
@@ -96,15 +96,6 @@ pub(crate) async fn oldest_unmerged(
     let Some((micros, key)) = times.min() else { return Ok(None) };
     let is_wanted = tenants.contains(&store.lane(TASK_MERGE, key).await?.tenant);
     Ok(DateTime::from_timestamp_micros(micros).filter(|_| is_wanted))
-}
-
-impl Tasks {
-    pub(in crate::work_queue) fn check_merging(&self) -> Result<()> {
-        let why =
-            "`unique_until_started` and `debounce` in a commit need a store that records tenants";
-        let has_lanes = self.records().store.supports(StoreFeature::Tenants);
-        if has_lanes { Ok(()) } else { Err(Error::new(ErrorKind::Unsupported, "submit", why)) }
-    }
 }
 
 /// Merges the tasks of one tenant.

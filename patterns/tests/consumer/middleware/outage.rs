@@ -8,6 +8,7 @@ use postrider_patterns::{
     Store, SubmitOptions, Subscription, Worker, idempotency::DurableIdempotencyStore,
     store::ItemChange,
 };
+use postrider_testkit::hooks::HookedStore;
 use tokio::time::sleep;
 
 use crate::support::{
@@ -33,7 +34,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 struct Setup {
     transport: Arc<dyn Transport>,
-    database: Arc<Database>,
+    database: Arc<HookedStore<Database>>,
     store: Arc<dyn Store>,
     log: Log<u32>,
 }

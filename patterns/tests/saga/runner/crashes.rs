@@ -11,7 +11,7 @@ use postrider_patterns::{HandlerError, SagaError, Store};
 use tokio::sync::Notify;
 
 use super::{LEASE, SECOND, World, services::METHODS};
-use crate::support::test_store::{Point, TestStore};
+use crate::support::test_store::{Point, test_store};
 
 /// Counts the points that an instance passes, and reports when it must crash.
 #[derive(Clone, Default)]
@@ -41,7 +41,7 @@ impl Crash {
                 ready(Ok(())).boxed()
             }
         };
-        Arc::new(TestStore { inner: world.store.clone(), hook })
+        test_store(world.store.clone(), hook)
     }
 
     /// Also crashes before and after each call is handled, while the service continues.

@@ -21,7 +21,7 @@ use tokio::{
 use super::{DAY, LEASE, SECOND, World, connect, services::Log, wait_for};
 use crate::support::{
     database::Database,
-    test_store::{Point, TestStore},
+    test_store::{Point, test_store},
 };
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +66,7 @@ fn fragile_store(world: &World) -> (Arc<AtomicBool>, Arc<dyn Store>) {
         let result = if is_down { Err(Error::new(kind, "test", "down")) } else { Ok(()) };
         ready(result).boxed()
     };
-    (is_down, Arc::new(TestStore { inner: world.store.clone(), hook }))
+    (is_down, test_store(world.store.clone(), hook))
 }
 
 fn fail_after_first_step(world: &World, is_down: &Arc<AtomicBool>) {
@@ -160,7 +160,7 @@ async fn an_instance_that_regains_a_saga_undoes_what_another_one_has_sent() {
         let error = Error::new(ErrorKind::Unavailable, "test", "down");
         ready(if flag.load(Relaxed) { Err(error) } else { Ok(()) }).boxed()
     };
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+    let store = test_store(world.store.clone(), hook);
     let first = world.sagas_with(&store).on("fly", fly).start().await.unwrap();
     first.start_saga("fly", "7", &7).await.unwrap();
     is_down.store(true, Relaxed);
@@ -292,7 +292,7 @@ async fn a_slow_claim_or_renewal_does_not_undo_the_handover() {
             let is_slow = point == Point::Read && flag.load(Relaxed);
             sleep(2 * SECOND * u32::from(is_slow)).map(Ok).boxed()
         };
-        let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+        let store = test_store(world.store.clone(), hook);
         let sagas = world.sagas_with(&store).start().await.unwrap();
         let changes = sagas.prepare_start("take_order", "7", &7_u64).await.unwrap();
         sleep(SECOND).await;

@@ -12,7 +12,7 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use super::{DAY, MINUTE, SECOND, World, wait_for};
-use crate::support::test_store::TestStore;
+use crate::support::test_store::test_store;
 
 const MARK: &str = "postrider.failing_saga";
 const ATTEMPTS: &str = "postrider.failed_attempts";
@@ -140,7 +140,7 @@ async fn finds_sagas_by_status_and_prefix_in_any_store() {
     start(&["a4", "a5", "b3"]).await;
 
     let hook = |_| async { Ok(()) }.boxed();
-    let plain: Arc<dyn Store> = Arc::new(TestStore { inner: Arc::clone(&world.store), hook });
+    let plain = test_store(Arc::clone(&world.store), hook);
     for client in [SagaClient::new(&world.store()), SagaClient::new(&plain)] {
         assert_eq!(ids(&client, "all", "a").await, ["a", "a1", "a2", "a3", "a4", "a5"]);
         assert_eq!(ids(&client, "unfinished", "b").await, ["b2", "b3"]);

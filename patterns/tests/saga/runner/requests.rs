@@ -11,7 +11,7 @@ use postrider_core::{
     PublisherExt, PublisherOptions, Queue, Topology, Transport,
 };
 use postrider_patterns::{
-    Defaults, HandlerError, Store, headers,
+    Defaults, HandlerError, headers,
     saga::{
         RunningSagas, SagaStatus, Sagas,
         steps::{Report, StepSaga},
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{DAY, SECOND, World, connect, services::Log, wait_for};
-use crate::support::test_store::{Point, TestStore};
+use crate::support::test_store::{Point, test_store};
 
 /// A client that only sends and receives JSON.
 struct Client {
@@ -243,7 +243,7 @@ async fn replies_to_clients_that_are_gone_are_dropped() {
     wait_for_steps(&sagas, "7", 1).await;
     wait_for(&sagas, "7", SagaStatus::Completed).await;
     sleep(SECOND).await;
-    assert_eq!(world.store.messages(0, 10).await.unwrap(), []);
+    assert_eq!(world.store().messages(0, 10).await.unwrap(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -284,7 +284,7 @@ async fn requests_wait_while_the_store_is_unavailable() {
             std::future::ready(if is_down.load(Relaxed) { down() } else { Ok(()) }).boxed()
         }
     };
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+    let store = test_store(world.store.clone(), hook);
     let (_sagas, mut client) = (start(world.sagas_with(&store)).await, Client::new(&world).await);
     is_down.store(true, Relaxed);
     client.send("1", &order("7")).await;
@@ -307,7 +307,7 @@ async fn a_request_that_is_revoked_during_its_commit_runs_one_saga() {
                 sleep(u32::from(is_slow) * 8 * SECOND).map(Ok).boxed()
             }
         };
-        let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+        let store = test_store(world.store.clone(), hook);
         let (_sagas, mut client) =
             (start(world.sagas_with(&store)).await, Client::new(&world).await);
         sleep(SECOND / 7).await;

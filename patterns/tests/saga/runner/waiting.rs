@@ -17,7 +17,7 @@ use postrider_patterns::{
 use tokio::time::{sleep, timeout};
 
 use super::{DAY, MINUTE, SECOND, World, connect, wait_for};
-use crate::support::test_store::{Point, TestStore};
+use crate::support::test_store::{Point, test_store};
 
 async fn wait(saga: Saga, how: String) -> Result<(), HandlerError> {
     match &*how {
@@ -86,7 +86,7 @@ async fn retries_in_the_store_become_rare_and_reach_a_service_that_returns() {
 async fn sleeps_end_in_time_on_a_store_that_is_polled() {
     let world = World::new().await;
     let hook = |_| ready(Ok(())).boxed();
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+    let store = test_store(world.store.clone(), hook);
     let naps = async |saga: Saga, millis: u64| {
         for _ in 0..10 {
             saga.sleep(Duration::from_millis(millis)).await;
@@ -135,7 +135,7 @@ async fn an_ordinary_saga_needs_one_commit_for_each_turn_and_no_read() {
         }
         ready(Ok(())).boxed()
     };
-    let store: Arc<dyn Store> = Arc::new(TestStore { inner: world.store.clone(), hook });
+    let store = test_store(world.store.clone(), hook);
     let sagas = world.sagas_with(&store).publish_events(false).start().await.unwrap();
     for order in 0..100 {
         sagas.run::<String>("take_order", &order.to_string(), &order).await.unwrap();

@@ -29,7 +29,7 @@ use postrider_patterns::{
 
 use crate::support::{
     HOUR, Job, Patterns, World, eventually_async, in_time,
-    test_store::{Point, TestStore},
+    test_store::{Point, test_store},
 };
 
 const DAY: Duration = HOUR.saturating_mul(24);
@@ -103,7 +103,7 @@ impl<'a> Setup<'a> {
         &self,
         hook: impl Fn(Point) -> BoxFuture<'static, Result<()>> + Send + Sync + 'static,
     ) -> Arc<dyn Store> {
-        Arc::new(TestStore { inner: Arc::clone(&self.memory), hook })
+        test_store(Arc::clone(&self.memory), hook)
     }
 
     /// Returns the store of a process that freezes after this number of commits.

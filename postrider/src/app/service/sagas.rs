@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::TryFutureExt;
-use serde::{Serialize, de::DeserializeOwned};
 
 use super::{ServiceBuilder, handlers::Value};
 use crate::{
@@ -12,7 +11,7 @@ use crate::{
         Handler, Postrider,
         arguments::{Extract, InSaga},
         local_steps::Surroundings,
-        returns::{HandlerResult, Handling, SagaOutput},
+        returns::{HandlerResult, SagaOutput},
     },
     saga::SagaInput,
 };
@@ -21,9 +20,9 @@ pub(super) const AWAITED: &str = "saga_events";
 const STARTING: &str = "saga_starts";
 
 impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
-    /// Adds the function of a typed saga, which takes a [`Saga`] or a [`SagaOf`](crate::saga::SagaOf), and its input. Its
+    /// Adds the function of a saga, which takes a [`Saga`] or a [`SagaOf`](crate::saga::SagaOf), and its input. Its
     /// [local steps](crate::app::LocalStep) receive the state and the client.
-    pub fn saga_fn<H, P: 'static>(self, function: H) -> Self
+    pub fn saga_fn<H, P: 'static>(mut self, function: H) -> Self
     where
         H: Handler<P, Future: Send>,
         H::Arguments: Extract<S, InSaga<H::Message>>,
@@ -32,46 +31,15 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         Value<H, P>: SagaOutput<<H::Message as SagaInput>::Output>,
     {
         let bound = self.bind(function);
-        self.add_saga(H::Message::NAME, move |saga, input| {
-            bound.call(input, InSaga::new(saga)).map_ok(SagaOutput::into_output)
-        })
-    }
-
-    /// As [`saga_fn`](Self::saga_fn), for an input of any type. The name is stored with each saga, so keep it while there are
-    /// unfinished ones.
-    ///
-    /// Prefer [`saga_fn`](Self::saga_fn), with which the compiler checks the input and the result of each start.
-    pub fn saga<H, P: 'static>(self, name: &str, function: H) -> Self
-    where
-        H: Handler<P, Future: Send>,
-        H::Arguments: Extract<S, InSaga<H::Message>>,
-        H::Output: HandlerResult,
-        H::Message: DeserializeOwned + Send,
-        Value<H, P>: Serialize,
-    {
-        let bound = self.bind(function);
-        self.add_saga(name, move |saga, input| bound.call(input, InSaga::new(saga)))
-    }
-
-    fn add_saga<I, T, F>(
-        mut self,
-        name: &str,
-        function: impl Fn(Saga, I) -> F + Send + Sync + 'static,
-    ) -> Self
-    where
-        I: DeserializeOwned + Send + 'static,
-        T: Serialize + 'static,
-        F: Handling<T>,
-    {
         let surroundings = Arc::new(Surroundings {
             post: self.parts.post.clone(),
             state: Box::new(self.state.clone()),
         });
-        self.parts.saga_names.push(name.to_owned());
+        self.parts.saga_names.push(H::Message::NAME.to_owned());
         self.sagas(|sagas| {
-            sagas.on(name, move |saga: Saga, input| {
+            sagas.on(H::Message::NAME, move |saga: Saga, input| {
                 saga.set_extension(Arc::clone(&surroundings) as _);
-                function(saga, input)
+                bound.call(input, InSaga::new(saga)).map_ok(SagaOutput::into_output)
             })
         })
     }

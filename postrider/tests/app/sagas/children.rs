@@ -94,7 +94,7 @@ async fn a_child_that_loses_a_race_is_undone() {
 struct RunPart(String);
 
 async fn run_part(post: Postrider, RunPart(id): RunPart) -> Result<(), HandlerError> {
-    Ok(post.run_saga("part", &format!("{id}/part"), &Part { seconds: 2, ..quick(&id) }).await?)
+    Ok(post.saga(format!("{id}/part")).run(&Part { seconds: 2, ..quick(&id) }).await?)
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,9 +140,15 @@ async fn a_child_without_a_function_is_stuck_and_can_be_cancelled() {
 #[tokio::test(start_paused = true)]
 async fn a_child_is_undone_if_its_result_cannot_be_decoded() {
     let world = World::new();
-    let changed = async |saga: Saga, it: Part| part(saga, it).await.map(|()| "a new result");
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("part", output = String)]
+    struct Changed(Part);
+
+    let changed = async |saga: Saga, Changed(it): Changed| {
+        part(saga, it).await.map(|()| "a new result".to_owned())
+    };
     let whole = async |saga: Saga, _: Whole| saga.child(&quick("a")).await.map(|()| String::new());
-    let _service = world.start(|it| without_holds(it).saga_fn(whole).saga("part", changed)).await;
+    let _service = world.start(|it| without_holds(it).saga_fn(whole).saga_fn(changed)).await;
     assert_eq!(code(in_time(world.post.saga("1").run(&Whole)).await), "UNDECODABLE");
     assert_eq!(world.log.lines(), ["do a", "undo a"]);
 }

@@ -112,7 +112,11 @@ async fn a_commit_outlasts_a_long_downtime_and_its_mark_is_deleted_after_the_sag
     drop(crashing);
     tokio::time::advance(30 * DAY).await;
     // Another service deletes old items meanwhile.
-    let _other = world.start(|it| it.saga("other", async |_: Saga, (): ()| anyhow::Ok(()))).await;
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("other")]
+    struct Other;
+
+    let _other = world.start(|it| it.saga_fn(async |_: Saga, _: Other| anyhow::Ok(()))).await;
     sleep(2 * MINUTE).await;
     let _service = world.start(|it| it.saga_fn(function)).await;
     sleep(MINUTE).await;

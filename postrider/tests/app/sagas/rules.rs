@@ -241,8 +241,16 @@ async fn a_deep_value_is_refused_before_it_fills_the_stack() {
         }
     }
 
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("deep", output = Deep)]
+    struct Place(u8);
+
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("deep")]
+    struct DeepInput(Deep);
+
     let world = World::new();
-    let flow = async |saga: Saga, place: u8| {
+    let flow = async |saga: Saga, Place(place): Place| {
         match place {
             0 => saga.run("deep", async |_| Ok(Deep)).await.map(|Deep| ())?,
             1 => saga.call_named("shop", "deep", &Deep).await?,
@@ -252,13 +260,12 @@ async fn a_deep_value_is_refused_before_it_fills_the_stack() {
         Ok::<_, HandlerError>(Deep)
     };
     let post = client(&world.broker, &world.store);
-    let _service = post.service("flows").saga("deep", flow).start().await.unwrap();
+    let _service = post.service("flows").saga_fn(flow).start().await.unwrap();
     for place in 0..4 {
-        let error =
-            in_time(post.run_saga::<()>("deep", &place.to_string(), &place)).await.unwrap_err();
+        let error = in_time(post.saga(place.to_string()).run(&Place(place))).await.unwrap_err();
         assert!(error.to_string().contains("flatten the value"), "{place}: {error}");
     }
-    let error = post.start_saga("deep", "input", &Deep).await.unwrap_err();
+    let error = post.saga("input").start(&DeepInput(Deep)).await.map(drop).unwrap_err();
     assert!(error.to_string().contains("JSON cannot represent"), "{error}");
 }
 
@@ -268,13 +275,17 @@ async fn a_result_that_the_journal_cannot_hold_fails_its_step_once() {
     #[task("nest", output = Value)]
     struct Nest(u32);
 
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("nest")]
+    struct Flow(bool, u32);
+
     fn nested(levels: u32) -> Value {
         (0..levels).fold(Value::Null, |inner, _| Value::Array(vec![inner]))
     }
 
     let (world, runs) = (World::new(), Arc::new(AtomicU64::new(0)));
     let counted = Arc::clone(&runs);
-    let flow = move |saga: Saga, (is_task, levels): (bool, u32)| {
+    let flow = move |saga: Saga, Flow(is_task, levels): Flow| {
         let runs = Arc::clone(&counted);
         let work = move |_| {
             runs.fetch_add(1, Ordering::Relaxed);
@@ -286,12 +297,12 @@ async fn a_result_that_the_journal_cannot_hold_fails_its_step_once() {
         }
     };
     let post = client(&world.broker, &world.store);
-    let service = without_holds(post.service("flows")).saga("nest", flow);
+    let service = without_holds(post.service("flows")).saga_fn(flow);
     let _service = service.task(async |Nest(it)| anyhow::Ok(nested(it))).start().await.unwrap();
     for (is_task, deepest) in [(false, 96), (true, 94)] {
         for levels in [deepest, deepest + 1, 124] {
-            let (id, input) = (format!("{is_task} {levels}"), (is_task, levels));
-            match in_time(post.run_saga::<()>("nest", &id, &input)).await {
+            let (id, input) = (format!("{is_task} {levels}"), Flow(is_task, levels));
+            match in_time(post.saga(&*id).run(&input)).await {
                 Err(SagaError::Failed(error)) if levels > deepest => {
                     assert!(error.message().contains("nested too deeply"), "{id}: {error}");
                 }

@@ -104,7 +104,11 @@ async fn a_saga_that_has_not_run_joins_a_commit_and_can_be_cancelled() {
 #[tokio::test(start_paused = true)]
 async fn an_input_that_the_function_cannot_decode_waits_for_another_release() {
     let world = World::new();
-    let old = world.start(|it| it.saga("monthly", async |_: Saga, _: String| anyhow::Ok(0))).await;
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("monthly", output = u32)]
+    struct Old(String);
+
+    let old = world.start(|it| it.saga_fn(async |_: Saga, _: Old| anyhow::Ok(0))).await;
     let (saga, input) =
         (world.post.saga("1"), Monthly { due: world.store.timestamp() + DAY, paid: 3 });
     assert!(problem(in_time(saga.run(&input)).await).contains("cannot decode the input"));
@@ -144,13 +148,17 @@ async fn a_saga_that_reuses_an_id_has_other_fresh_uuids() {
 #[tokio::test(start_paused = true)]
 async fn a_long_error_is_shortened_in_the_journal() {
     let world = World::new();
-    let flow = async |saga: Saga, (): ()| {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("long")]
+    struct Long;
+
+    let flow = async |saga: Saga, _: Long| {
         let long = || HandlerError::rejected("LONG", "x".repeat(2_000_000));
         saga.run("fail", async move |_| Err::<(), _>(long())).await.unwrap_err();
         Err::<(), _>(long())
     };
-    let _service = world.post.service("flows").saga("long", flow).start().await.unwrap();
-    assert_eq!(code(in_time(world.post.run_saga::<()>("long", "1", &())).await), "LONG");
+    let _service = world.post.service("flows").saga_fn(flow).start().await.unwrap();
+    assert_eq!(code(in_time(world.post.saga("1").run(&Long)).await), "LONG");
     let journal = world.store.journal("saga/1", 1, 10).await.unwrap();
     assert!((1..40_000).contains(&journal.concat().len()));
 }

@@ -49,8 +49,6 @@ async fn a_repeated_start_compares_sealed_values_if_it_can() {
         let started = post.saga("1").start(&corrected).await.map(drop);
         assert_eq!(started.map_err(|error| error.kind()), Err(ErrorKind::Conflict));
     }
-    let error = shop.start_saga("ship", "1", &corrected).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Conflict);
 
     world.post.saga("1").start(&corrected).await.unwrap();
     web.subject("customer/7").erase().await.unwrap();

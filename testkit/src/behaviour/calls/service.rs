@@ -11,9 +11,9 @@ use std::{
 use async_trait::async_trait;
 use postrider_core::{Exchange, Queue, Topology, Transport};
 use postrider_patterns::{
-    CallOptions, Context, Defaults, HandlerError, IdempotencyStore, InMemoryIdempotencyStore,
-    Naming, Request, RpcClient, RpcClientBuilder, RpcError, RpcServer, Running,
-    dead_letter_topology,
+    CallOptions, Context, Defaults, HandlerError, InMemoryIdempotencyStore, Naming, Request,
+    RpcClient, RpcClientBuilder, RpcError, RpcServer, Running, dead_letter_topology,
+    idempotency::IdempotencyStore,
     idempotency::{Claim, ClaimStatus, IdempotencyKey, StoredReply, Withdrawal},
 };
 use serde::{Deserialize, Serialize};

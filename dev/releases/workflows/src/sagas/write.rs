@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use postrider::{Store, prelude::*, saga::SagaStatus, store::ItemQuery};
 use postrider_compat_jobs::support::{DAY, wait_until};
+use postrider_testkit::hooks::HookedStore;
 
 use super::{
     child_of,
@@ -18,8 +19,7 @@ pub(crate) async fn write(post: &Postrider) {
     // Each part has a client of its own, which knows no instance of the others.
     let client = |store: &Arc<dyn Store>| Postrider::new(post.transport()).with_store(store);
     let store = post.store().unwrap();
-    let stalled =
-        |exception| -> Arc<dyn Store> { Arc::new(Stalled { store: Arc::clone(store), exception }) };
+    let stalled = |exception| -> Arc<dyn Store> { HookedStore::new(store, Stalled { exception }) };
     run_until_all_wait(&client(store)).await;
     run_without_mail(&client(&stalled(None))).await;
     deliver_without_the_functions(&client(&stalled(Some("-delivered")))).await;
@@ -103,8 +103,12 @@ async fn run_without_mail(post: &Postrider) {
 }
 
 async fn deliver_without_the_functions(post: &Postrider) {
-    let other = async |_: Saga, (): ()| anyhow::Ok(());
-    let running = post.service("other").saga("other", other).start().await.unwrap();
+    #[derive(serde::Serialize, serde::Deserialize, Saga)]
+    #[saga("other")]
+    struct Other;
+
+    let other = async |_: Saga, _: Other| anyhow::Ok(());
+    let running = post.service("other").saga_fn(other).start().await.unwrap();
     offer(post, "event-delivered", 2).await;
     for id in ["recalling", "recall-delivered"] {
         post.saga::<Trip>(id).cancel("too late").await.unwrap();

@@ -4,14 +4,17 @@ use postrider::{RpcServer, prelude::*};
 
 use super::{
     CONCURRENCY,
-    messages::{Cancel, Charge, Create, Order, Refund, Release, Reserve, Ship, TakeOrder},
+    messages::{Cancel, Charge, Create, Refund, Release, Reserve, Ship, TakeOrder},
 };
 
 /// So many retries take five minutes, in which a database can restart.
 const RETRIES: u32 = 10;
 
 /// Takes an order: all of it or none.
-pub(crate) async fn take_order(saga: Saga, order: Order) -> Result<(), HandlerError> {
+pub(crate) async fn take_order(
+    saga: Saga,
+    TakeOrder(order): TakeOrder,
+) -> Result<(), HandlerError> {
     saga.request(&Create(order.clone())).retries(RETRIES).undo(&Cancel(order.clone())).await?;
     saga.request(&Reserve(order.clone())).retries(RETRIES).undo(&Release(order.clone())).await?;
     saga.request(&Charge(order.clone())).retries(RETRIES).undo(&Refund(order.clone())).await?;
@@ -27,10 +30,10 @@ pub(super) fn service(post: &Postrider) -> ServiceBuilder {
             RpcServer::new("checkout").idempotent_in_memory().concurrency(CONCURRENCY)
         })
         .method(run_saga)
-        .saga("take_order", take_order)
+        .saga_fn(take_order)
 }
 
 /// If the request is repeated, it receives the result of the same saga, because the saga has the ID of the order.
-async fn run_saga(post: Postrider, TakeOrder(order): TakeOrder) -> Result<(), HandlerError> {
-    Ok(post.run_saga("take_order", &order.id, &order).await?)
+async fn run_saga(post: Postrider, request: TakeOrder) -> Result<(), HandlerError> {
+    Ok(post.saga(&*request.0.id).run(&request).await?)
 }

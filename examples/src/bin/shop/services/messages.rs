@@ -20,8 +20,9 @@ pub(crate) fn day_id(run_id: &str, day: Day) -> String {
     format!("{run_id}/{day}")
 }
 
-#[derive(Serialize, Deserialize, Request)]
+#[derive(Serialize, Deserialize, Request, Saga)]
 #[request("take_order", service = "checkout", idempotent)]
+#[saga("take_order")]
 pub(crate) struct TakeOrder(pub(crate) Order);
 
 #[derive(Serialize, Deserialize, Request)]

@@ -1,12 +1,17 @@
+//! The options of a connection to a broker.
+
+mod credentials;
+mod tls;
+
 use std::{error::Error, path::PathBuf, time::Duration};
 
 use futures_util::TryFutureExt;
-use postrider_core::{
+
+pub use self::{credentials::Credentials, tls::Tls};
+use crate::{
     Env,
     connection::{Callback, Login, REFUSAL_TIMEOUT, SecretSources},
 };
-
-use crate::{Credentials, Tls};
 
 /// Connection options. Those in the URL take precedence.
 #[derive(Debug, Clone)]
@@ -27,13 +32,15 @@ pub struct Options {
     /// missing. Other errors, such as credentials that all nodes refuse, are returned immediately.
     /// Default: zero. In the URL: `wait_for_broker`, in seconds.
     pub wait_for_broker: Duration,
-    /// How long attempts to reconnect may be refused before [`Health::is_refused`](postrider_core::Health::is_refused) is
+    /// How long attempts to reconnect may be refused before [`Health::is_refused`](crate::Health::is_refused) is
     /// set, and a service is no longer live. The transport keeps trying. Default: 60 seconds. In the URL: `refusal_timeout`,
     /// in seconds.
     pub refusal_timeout: Duration,
-    pub(crate) credentials: Option<Callback<Login>>,
-    pub(crate) user_file: Option<PathBuf>,
-    pub(crate) password_file: Option<PathBuf>,
+    credentials: Option<Callback<Login>>,
+    #[doc(hidden)]
+    pub user_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub password_file: Option<PathBuf>,
     /// The time limit for operations except publishing, including the wait for a lost connection.
     /// Default: 30 seconds.
     pub operation_timeout: Duration,
@@ -41,7 +48,7 @@ pub struct Options {
     /// doubles. Default: 5 seconds.
     pub max_reconnect_pause: Duration,
     /// Whether an operator creates the queues and exchanges on RabbitMQ, so that the user needs no configure permission.
-    /// See [`Capabilities::provisioned`](postrider_core::Capabilities::provisioned). Default: false. In the URL:
+    /// See [`Capabilities::provisioned`](crate::Capabilities::provisioned). Default: false. In the URL:
     /// `topology=provisioned`.
     pub provisioned: bool,
     /// The broker's setting `max_message_size`, in bytes. Clients cannot read it. A larger message is refused without
@@ -117,13 +124,13 @@ impl Options {
     /// it expires, at most once a second for each connection, and renewed on the open connection.
     ///
     /// The callback is cancelled after [`connect_timeout`](Self::connect_timeout). If it fails, the attempt fails with
-    /// [`ErrorKind::Unavailable`](postrider_core::ErrorKind::Unavailable). Its error appears in logs and health, so it must
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). Its error appears in logs and health, so it must
     /// not contain a secret.
     ///
     /// # Example
     ///
     /// ```
-    /// use postrider_amqp::{Credentials, Options};
+    /// use postrider_core::options::{Credentials, Options};
     ///
     /// # async fn fetch_token() -> std::io::Result<String> { Ok(String::new()) }
     /// let options = Options::default().with_credentials(|| async { Ok(Credentials::password(fetch_token().await?)) });
@@ -143,7 +150,7 @@ impl Options {
     ///
     /// The file has one line in UTF-8. A byte order mark and line breaks around it are ignored, but spaces are not. If it is
     /// unusable, or missing or empty for a second, the attempt fails with
-    /// [`ErrorKind::Invalid`](postrider_core::ErrorKind::Invalid).
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
     #[must_use]
     pub fn with_password_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.password_file = Some(path.into());

@@ -1,13 +1,13 @@
 use std::{error::Error, fmt, path::PathBuf};
 
-use postrider_core::connection::{Callback, Identity, IdentitySource};
+use crate::connection::{Callback, Identity, IdentitySource};
 
 /// Certificates for encrypted connections. Requires the feature `tls` of the transport.
 ///
 /// # Example: a private certificate authority and a client certificate
 ///
 /// ```no_run
-/// use postrider_amqp::Tls;
+/// use postrider_core::options::Tls;
 ///
 /// # fn main() -> std::io::Result<()> {
 /// let tls = Tls::default()
@@ -22,14 +22,18 @@ use postrider_core::connection::{Callback, Identity, IdentitySource};
 pub struct Tls {
     authorities: Option<String>,
     /// Read again for each connection, in addition to `authorities`.
-    pub(crate) authorities_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub authorities_file: Option<PathBuf>,
     identity: Option<Identity>,
     /// Replaces `identity`.
-    pub(crate) identity_callback: Option<Callback<Identity>>,
+    #[doc(hidden)]
+    pub identity_callback: Option<Callback<Identity>>,
     /// Replaces `identity` and the callback.
-    pub(crate) certificate_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub certificate_file: Option<PathBuf>,
     /// Default: `certificate_file`.
-    pub(crate) key_file: Option<PathBuf>,
+    #[doc(hidden)]
+    pub key_file: Option<PathBuf>,
 }
 
 impl Tls {
@@ -61,7 +65,7 @@ impl Tls {
 
     /// Gets the client certificate and its key, in this order, from `callback` before each attempt to connect. Takes
     /// precedence over [`with_identity`](Self::with_identity), which describes the format. Failures are handled as in
-    /// [`Options::with_credentials`](crate::Options::with_credentials).
+    /// [`Options::with_credentials`](super::Options::with_credentials).
     #[must_use]
     pub fn with_identity_callback<F>(
         mut self,
@@ -75,7 +79,7 @@ impl Tls {
         self
     }
 
-    pub(crate) fn identity_source(&self) -> Option<IdentitySource> {
+    pub(super) fn identity_source(&self) -> Option<IdentitySource> {
         let files = |certificate| IdentitySource::Files { certificate, key: self.key_file.clone() };
         (self.certificate_file.clone().map(files))
             .or_else(|| self.identity_callback.clone().map(IdentitySource::Callback))

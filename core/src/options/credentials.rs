@@ -1,10 +1,10 @@
 use std::fmt;
 
-/// What a [callback](crate::Options::with_credentials) returns for a new connection. `Debug` omits the password.
+/// What a [callback](super::Options::with_credentials) returns for a new connection. `Debug` omits the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    pub(crate) user: Option<String>,
-    pub(crate) password: String,
+    pub(super) user: Option<String>,
+    pub(super) password: String,
 }
 
 impl Credentials {
