@@ -3,7 +3,7 @@
 
 declare -A tiers=(
     [ci]="checks build readme workspace servers cluster"
-    [full]="patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats valkey recipes timed later-date failover features packages"
+    [full]="seeds patterns load faults programs campaigns kills other-servers newest-postgres oldest-nats valkey recipes timed later-date failover features packages"
     [soak]="sizes simulation rabbitmq-4-0 long-campaigns other-builds rivals advisories"
 )
 
@@ -39,7 +39,6 @@ step_workspace() {
     run_without_servers "not ($(default_packages))"
     # The step before has run the examples of these two, which take the longest.
     cargo test --quiet --workspace --locked --doc --exclude postrider --exclude postrider-patterns
-    POSTRIDER_SIMULATION_SEEDS=rest cargo test --quiet --workspace --locked --test simulation
 }
 
 step_servers() {
@@ -53,6 +52,8 @@ step_cluster() {
 }
 
 # full
+
+step_seeds() { POSTRIDER_SIMULATION_SEEDS=rest cargo test --quiet --workspace --locked --test simulation; }
 
 step_patterns() {
     start 4.3 postgres nats
@@ -158,11 +159,29 @@ step_failover() {
 step_features() {
     install_crate cargo-hack
     use_folder_of_checks
-    cargo hack check --quiet --locked --each-feature --exclude-all-features --package postrider
+    cargo hack check --quiet --locked --each-feature --exclude-all-features --package postrider --package postrider-testkit
+    names_missing_features
     cargo hack check --quiet --locked --package postrider-examples --package postrider-benches
     cargo test --quiet --locked --package postrider-amqp --lib refuses_encryption
     RUSTDOCFLAGS="-D warnings" cargo doc --quiet --locked --workspace --all-features --no-deps
     build_as_on_docs_rs
+}
+
+# A program that imports an optional part without its feature must be told which one to enable.
+names_missing_features() {
+    local project=$CARGO_TARGET_DIR/missing-features errors feature
+    mkdir -p "$project/src"
+    cp Cargo.lock "$project"
+    cat >"$project/Cargo.toml" <<END
+package = { name = "missing-features", edition = "2024" }
+workspace = {}
+dependencies = { postrider.path = "$PWD/postrider", postrider-testkit.path = "$PWD/testkit" }
+END
+    echo 'use {postrider::{StreamSender, routing::Router}, postrider_testkit::{behaviour, mock}};' >"$project/src/lib.rs"
+    errors=$(cargo check --quiet --manifest-path "$project/Cargo.toml" 2>&1) || true
+    for feature in routing streaming conformance mock; do
+        [[ $errors == *"gated behind the \`$feature\` feature"* ]] || { echo "$errors"$'\n'"no error names '$feature'" && return 1; }
+    done
 }
 
 # Warnings are allowed, as on docs.rs: each nightly can add lints.
