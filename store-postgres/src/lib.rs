@@ -44,8 +44,8 @@
 //! create(&pool, &bus, 7).await?;
 //! // Without it, the relay publishes the event with a short delay.
 //! store.notify();
-//! # let messages = store.messages(0, 1_000).await?;
-//! # let envelopes = messages.iter().filter_map(|message| message.envelope().ok());
+//! # let messages = store.outbox(&postrider::store::OutboxQuery::all(1_000)).await?;
+//! # let envelopes = messages.iter().filter_map(|queued| queued.message.envelope().ok());
 //! # assert!(envelopes.into_iter().any(|envelope| envelope.address.routing_key() == "order.created"));
 //! # Ok(())
 //! # }

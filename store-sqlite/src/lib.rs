@@ -39,7 +39,7 @@
 //! # let sql = "create table orders (id integer primary key)";
 //! # postrider_store_sqlite::rusqlite::Connection::open("shop.db")?.execute(sql, [])?;
 //! create(&store, &bus, 7).await?;
-//! assert_eq!(store.messages(0, 10).await?.len(), 1);
+//! assert_eq!(store.backlog("outbox").await?[0].count, 1);
 //! # Ok(())
 //! # }
 //! ```

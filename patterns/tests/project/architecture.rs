@@ -4,8 +4,8 @@ use std::{fs, path::Path};
 
 /// The modules of the crate, from the lowest layer to the highest.
 const LAYERS: [&[&str]; 11] = [
-    &["background"],
-    &["codec", "message", "store"],
+    &["background", "codec"],
+    &["message", "store"],
     &["error", "io", "sealed", "telemetry", "version"],
     &["consumer", "idempotency"],
     &["dead_letters", "decoder", "middleware"],

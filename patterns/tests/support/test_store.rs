@@ -34,9 +34,16 @@ impl fmt::Debug for Points {
     }
 }
 
+/// An instance announces itself and its queues in the background. That would shift the points that tests count.
+fn is_announcement(call: Call<'_>) -> bool {
+    let kind = call.changes.and_then(|it| it.items.first()).map_or(call.kind, |item| &item.kind);
+    matches!(kind, "postrider.task_queue" | "postrider.presence")
+}
+
 impl Hooks for Points {
     async fn before(&self, call: Call<'_>) -> Result<()> {
         match call.method {
+            _ if is_announcement(call) => Ok(()),
             "commit" => self.0(Point::BeforeCommit).await,
             "journal" | "items" | "item" | "search" | "count_sagas" => self.0(Point::Read).await,
             _ => Ok(()),
@@ -44,7 +51,11 @@ impl Hooks for Points {
     }
 
     async fn after(&self, call: Call<'_>, _rows: usize) -> Result<()> {
-        if call.method == "commit" { self.0(Point::AfterCommit).await } else { Ok(()) }
+        if call.method == "commit" && !is_announcement(call) {
+            self.0(Point::AfterCommit).await
+        } else {
+            Ok(())
+        }
     }
 
     async fn claim(&self, store: Arc<dyn Store>, claim: Claim) -> Result<Vec<Item>> {

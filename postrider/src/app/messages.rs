@@ -32,7 +32,7 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`publish`](Self::publish), and [`ErrorKind::Invalid`] if the ID is no UUID.
+    /// As [`publish`](Self::publish), and [`Invalid`](crate::ErrorKind::Invalid) if the ID is no UUID.
     pub async fn publish_with_id<E: EventSet>(
         &self,
         event: &E,
@@ -158,7 +158,7 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`submit_with`](Self::submit_with). [`ErrorKind::Invalid`] if a command with an entity has a delay, and is not
+    /// As [`submit_with`](Self::submit_with). [`Invalid`](crate::ErrorKind::Invalid) if a command with an entity has a delay, and is not
     /// [unordered](SubmitOptions::unordered).
     pub async fn send_kept_with<C: Request + Task>(
         &self,
