@@ -49,7 +49,6 @@ pub(super) struct Leader {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Role {
     has_common_lease: bool,
-
     /// Whether messages without a tenant may be for another virtual host. `None` before the first survey.
     has_rival: Option<bool>,
 }

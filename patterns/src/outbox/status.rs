@@ -71,7 +71,6 @@ impl OutboxStatus {
         let (waiting, tenants) = selected(outbox_backlog(store).await?);
         let (unpublished, _) = selected(store.backlog(UNPUBLISHED_MESSAGE).await?);
         let oldest = store.outbox(&OutboxQuery::new(tenants.clone(), 1)).await?.pop();
-
         let mut has_relay = common.is_some() || !tenants.is_empty();
         for tenant in &tenants {
             has_relay &= if tenant.is_none() {

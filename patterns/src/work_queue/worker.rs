@@ -339,7 +339,6 @@ impl Worker {
         counters.demand.lane.get_or_init(|| self.queue.clone());
         let known = self.handlers.known(!defaults.is_lenient);
         counters.demand.handlers.get_or_init(|| (known, self.shares_queue));
-
         if !self.is_store_default || self.stored_type.is_some() {
             counters.demand.stored.cancel();
         }

@@ -67,6 +67,10 @@ async fn selects_messages_by_tenant_with_their_predecessors(database: Database) 
     assert_eq!(select(store, of(&["a"])).await, [(a1, None), (a2, Some(a1)), (other, None)]);
     let b_and_none = [(b1, None), (none, Some(a2)), (b2, Some(none))];
     assert_eq!(select(store, of(&["b", ""])).await, b_and_none);
+    let all = OutboxQuery::all(2).with_after(a1);
+    assert_eq!(select(store, all.clone()).await, [(b1, None), (a2, Some(a1))]);
+    assert_eq!(select(store, all.clone().with_key("other")).await, [(other, None)]);
+    assert_eq!(select(store, all.except(["k".to_owned()])).await, [(other, None)]);
     let rest = of(&["a"]).with_key("k").with_after(a1);
     assert_eq!(select(store, rest.clone()).await, [(a2, Some(a1))]);
     assert_eq!(store.outbox(&rest).await.unwrap()[0].tenant, Tenant::named("a"));

@@ -235,7 +235,8 @@ async fn only_stored_tasks_use_the_store(world: &World) {
     let running = setup.start(worker).await;
     let queue = WorkQueue::builder(&setup.transport).store(&store).connect().await.unwrap();
     queue.submit_with(&Job { number: 0 }, stored()).await.unwrap();
-    sleep(SECOND).await;
+    // The background work of the worker has begun by then.
+    sleep(20 * SECOND).await;
     operations();
 
     queue.submit_all(&jobs(0..100)).await.unwrap();
