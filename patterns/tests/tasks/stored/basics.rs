@@ -245,7 +245,9 @@ async fn only_stored_tasks_use_the_store(world: &World) {
     queue.submit_all_with(&jobs(0..100), stored()).await.unwrap();
     sleep(SECOND).await;
     // Two commits for the submission, and one each for the start and the end of a task.
-    assert_eq!((running.stats().acked, operations()), (201, (0, 202)));
+    let (reads, commits) = operations();
+    assert_eq!((running.stats().acked, commits), (201, 202));
+    assert!(reads <= 1, "{reads} reads, where only the background work may make one");
 }
 
 async fn thousands_of_waiters_share_their_reads(world: &World) {
