@@ -5,7 +5,6 @@
 use std::fmt;
 
 use bytes::Bytes;
-use uuid::Uuid;
 
 use crate::{Envelope, Result};
 
@@ -20,13 +19,13 @@ impl fmt::Debug for DatabaseId {
     }
 }
 
-/// An item that does not exist yet. It has no due time and no lane.
+/// An item that does not exist yet. It has no due time, no owner and no lane.
 #[derive(Debug)]
 pub struct NewItem {
     pub kind: String,
     pub key: String,
     pub data: Bytes,
-    pub owner: Option<Uuid>,
+    pub index_keys: [Option<Vec<u8>>; 5],
 }
 
 /// What a [recording publisher](crate::Transport::recording_publisher) stores with its messages.

@@ -99,6 +99,9 @@ pub mod store;
 #[cfg(feature = "streaming")]
 pub mod streaming;
 mod telemetry;
+// For the stores of this project.
+#[doc(hidden)]
+pub mod upgrade;
 pub mod version;
 pub mod work_queue;
 

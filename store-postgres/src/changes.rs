@@ -59,6 +59,7 @@ fn event(event: &EventRecord) -> Value {
         "type_version": event.type_version,
         "time": format_time(event.time),
         "data": BASE64_STANDARD.encode(&event.data),
+        "origin": event.origin.as_ref().map(|origin| BASE64_STANDARD.encode(origin)),
     })
 }
 
@@ -68,7 +69,7 @@ fn item(change: &ItemChange) -> Value {
         Expected::Absent => json!("absent"),
         Expected::Version(version) => json!(to_integer(version)),
     };
-    json!({
+    let mut item = json!({
         "kind": change.kind,
         "key": change.key,
         "expected": expected,
@@ -77,7 +78,15 @@ fn item(change: &ItemChange) -> Value {
         "owner": change.owner.map(|owner| owner.to_string()),
         "tenant": change.lane.as_ref().map(|lane| lane.tenant.as_str()),
         "lane": change.lane.as_ref().map(|lane| &lane.name),
-    })
+    });
+    for (name, key) in
+        ["key1", "key2", "key3", "key4", "key5"].into_iter().zip(change.index_keys.all())
+    {
+        if let Some(key) = key {
+            item[name] = BASE64_STANDARD.encode(key).into();
+        }
+    }
+    item
 }
 
 fn format_time(time: DateTime<Utc>) -> String {

@@ -3,7 +3,7 @@
 use std::{
     convert::Infallible,
     fmt,
-    sync::{Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -71,7 +71,7 @@ pub(crate) struct Database {
     pub(crate) refusal_timeout: Option<Duration>,
     pub(crate) id: DatabaseId,
     pub(crate) schema: Schema,
-    pub(crate) has_indexes: AtomicBool,
+
     permits: Semaphore,
     table_permits: [Semaphore; TABLES.len()],
     /// When it has looked for the sessions with locks. Held while it does.
@@ -87,6 +87,8 @@ struct State {
     idle: Vec<Connection>,
     /// The writable server that was reached last.
     primary: Option<ServerId>,
+    /// Whether the last connection has reached a pooler.
+    is_pooled: bool,
     last_disk_full: Option<DateTime<Utc>>,
     clock: Option<Reading>,
     lockers: Option<(Instant, String)>,
@@ -118,7 +120,7 @@ impl Database {
             refusal_timeout: url.refusal_timeout,
             id: url.database,
             schema: url.schema,
-            has_indexes: AtomicBool::new(false),
+
             permits: Semaphore::new(MAX_CONNECTIONS),
             table_permits: TABLES.map(|_| Semaphore::new(MAX_CONNECTIONS_OF_TABLE)),
             lockers_sought: tokio::sync::Mutex::default(),
@@ -239,10 +241,30 @@ impl Database {
                 self.state().refusal = Some((Env::system().now(), failure.clone()));
             }
         })?;
+        self.state().is_pooled = connection.backend.is_none();
         if connection.is_writable {
             self.state().primary = Some(connection.server);
         }
         Ok(connection)
+    }
+
+    pub(crate) fn is_pooled(&self) -> bool {
+        self.state().is_pooled
+    }
+
+    /// Whether a connection is open, and to the current server.
+    pub(crate) fn is_usable(&self, connection: &Connection) -> bool {
+        self.state().is_usable(connection)
+    }
+
+    /// Takes the place of one connection out of the pool, for one that the caller [opens](Self::connect).
+    pub(crate) async fn reserve_connection(&self) -> Result<Option<SemaphorePermit<'_>>, Failure> {
+        let permit = acquire(&self.permits).await?;
+        let mut state = self.state();
+        if state.idle.len() > self.permits.available_permits() {
+            state.idle.remove(0);
+        }
+        Ok(permit)
     }
 
     /// Adds a connection that is not in a transaction to the pool.
@@ -331,7 +353,7 @@ async fn acquire(permits: &Semaphore) -> Result<Option<SemaphorePermit<'_>>, Fai
 }
 
 /// A proxy sees no data during a long statement either.
-pub(crate) async fn keep_open(connection: &Connection) -> Infallible {
+async fn keep_open(connection: &Connection) -> Infallible {
     loop {
         sleep(PING_INTERVAL).await;
         connection.ping();

@@ -42,7 +42,7 @@
 //! let store = PostgresStore::connect(url).await?;
 //! let pool = PgPool::connect(url).await?;
 //! create(&pool, &bus, 7).await?;
-//! // Without it, the relay publishes the event with a short delay.
+//! // Without it, the relay publishes the event after its next poll.
 //! store.notify();
 //! # let messages = store.outbox(&postrider::store::OutboxQuery::all(1_000)).await?;
 //! # let envelopes = messages.iter().filter_map(|queued| queued.message.envelope().ok());
@@ -122,13 +122,10 @@
 //!
 //! The guide `docs/stores.md` describes the parameters, permissions, backups, poolers and failover.
 //!
-//! # Indexes
-//!
-//! The indexes of tasks and sagas are not part of a migration, so that a large table holds up neither a start nor the writers. A
-//! program that owns the tables builds the missing ones from 15 seconds after its start. A build waits for the transactions that
-//! are open, names the long ones in the log, and is repeated if it is interrupted.
-//!
 //! # Connections
+//!
+//! A process that waits for commits uses one connection of its pool to listen for wake-ups, on a channel with the name of the
+//! schema. Behind a pooler it cannot listen, and polls every 100 ms instead of 400.
 //!
 //! When a statement takes more than 2 seconds, the store opens one more connection, outside of the pool, to check for a failover.
 //!
@@ -154,8 +151,7 @@
 mod changes;
 mod clock;
 mod database;
-mod index_waits;
-mod indexes;
+
 #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
 mod joining;
 mod lookups;
@@ -165,24 +161,26 @@ mod outlook;
 mod plans;
 mod queries;
 mod search;
-mod timeouts;
+
 mod upkeep;
+mod wake_ups;
 mod writer;
 
-use std::{any::Any, mem, sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc};
 
 use postrider_core::{Error, ErrorKind, Result, connection::SecretSources};
-use postrider_patterns::store::Store;
-use tokio::{sync::watch, time::sleep};
+use postrider_patterns::{
+    store::{Store, Topics},
+    upgrade,
+};
 
 pub use self::{
     changes::to_json,
-    indexes::index_statements,
     migrations::{MIGRATIONS, migration_scripts},
 };
 
 use self::{
-    database::Database, indexes::Indexes, lookups::Lookups, migrations::TABLES, writer::Writer,
+    database::Database, lookups::Lookups, migrations::TABLES, wake_ups::Channel, writer::Writer,
 };
 
 /// Re-exports of the dependencies that appear in this API, so that your code can use the same versions.
@@ -201,15 +199,18 @@ pub struct PostgresStore {
     commit_statement: String,
     writer: Writer,
     lookups: Lookups,
-    work: watch::Sender<()>,
+    channel: Channel,
     #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
     identity: joining::Identity,
+    #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
+    ends: joining::Ends,
 }
 
 impl PostgresStore {
     /// Connects to a database, and updates its tables.
     ///
-    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes.
+    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes. It then
+    /// rewrites each stored task and saga, or waits while another process does that. After a crash, the next call goes on.
     ///
     /// # Errors
     ///
@@ -233,25 +234,27 @@ impl PostgresStore {
         if applied < MIGRATIONS.len() {
             TABLES.apply(&mut connection.client, &database.schema).await?;
         }
-        if applied == 0 {
-            database.index_new_table(&connection).await;
-        }
+
         database.read_clock(&connection).await.map_err(|failure| failure.explain("connect"))?;
         database.keep(connection);
-        let _repeated_by_the_upkeep = database.look_for_indexes().await;
+
         tokio::spawn(upkeep::run(Arc::downgrade(&database)));
-        let work = watch::Sender::default();
-        let writer = Writer::start(Arc::clone(&database), work.clone());
+        let channel = Channel::open(Arc::clone(&database));
+        let writer = Writer::start(Arc::clone(&database), Arc::clone(&channel.announcer));
         let commit_statement = database.schema.rewrite("select postrider.commit($1)");
-        Ok(Self {
+        let store = Self {
             lookups: Lookups::start(Arc::clone(&database)),
+            #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
+            identity: joining::Identity::default(),
+            #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
+            ends: joining::Ends::start(Arc::clone(&database), Arc::clone(&channel.announcer)),
             database,
             commit_statement,
             writer,
-            work,
-            #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
-            identity: joining::Identity::default(),
-        })
+            channel,
+        };
+        Box::pin(upgrade::run(&store)).await?;
+        Ok(store)
     }
 
     /// Returns the `PostgresStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.
@@ -278,41 +281,6 @@ impl PostgresStore {
         TABLES.missing(&connection.client, &database.schema).await
     }
 
-    /// Builds the [indexes](index_statements) that the database lacks, and waits until it has all. Writers go on meanwhile.
-    ///
-    /// A build waits for the transactions that are open, and logs a warning for each long one. Without this call, the store
-    /// builds the indexes in the background. Cancellation safe.
-    ///
-    /// # Errors
-    ///
-    /// - `Unauthorized` if an index is missing and the user does not own the tables.
-    /// - `Mismatch` if one of your own tables or indexes has the name of an index.
-    /// - The errors of the server.
-    pub async fn build_indexes(&self) -> Result<()> {
-        let building = async {
-            let mut has_waited = false;
-            loop {
-                let state = self.database.build_indexes().await?;
-                if let Some(error) = state.obstacle(&self.database.schema) {
-                    return Err(error);
-                }
-                if state == Indexes::Complete {
-                    return Ok(());
-                }
-                if !mem::replace(&mut has_waited, true) {
-                    tracing::info!(
-                        "another session builds the indexes or maintains their table; waiting"
-                    );
-                }
-                sleep(Duration::from_secs(1)).await;
-            }
-        };
-        tokio::select! {
-            built = building => built,
-            never = index_waits::report(&self.database) => match never {},
-        }
-    }
-
     /// Returns the SQL that applies changes in a transaction of your own: `select postrider.commit($1)`, with the schema of
     /// this store. Bind the result of [`to_json`] to its parameter.
     #[must_use]
@@ -320,9 +288,9 @@ impl PostgresStore {
         &self.commit_statement
     }
 
-    /// Notifies [subscribers](Store::subscribe), after a transaction of your own has called `postrider.commit`.
-    /// Otherwise they notice its messages with a delay.
+    /// Wakes the [subscribers](Store::subscribe) in all processes, after a transaction of your own has called `postrider.commit`.
+    /// Otherwise they find its changes at their next poll.
     pub fn notify(&self) {
-        self.work.send_replace(());
+        self.channel.announcer.announce(Topics::ALL);
     }
 }

@@ -7,18 +7,33 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result, recording::DatabaseId};
 use postrider_patterns::store::{
-    Backlog, Changes, EventQuery, EventRecord, Item, ItemQuery, ItemSearch, Lane, MAX_KEY_BYTES,
-    OutboxMessage, OutboxQuery, Outlook, OutlookQuery, POLL_INTERVAL, QueuedMessage, SagaGroup,
-    Selection, Store, StoredEvent, Tenant, mark_call,
+    Backlog, Changes, EventQuery, EventRecord, Indexed, Item, ItemQuery, ItemSearch, Lane,
+    MAX_KEY_BYTES, OutboxMessage, OutboxQuery, Outlook, OutlookQuery, POLL_INTERVAL, QueuedMessage,
+    Store, StoredEvent, Tenant, Topics, WakeUps, mark_call,
 };
 use postrider_postgres::Value;
-use tokio::sync::watch;
+
 use tokio_postgres::Row;
 use uuid::Uuid;
 
-use crate::{PostgresStore, changes::to_integer, outlook, search};
+use crate::{
+    PostgresStore,
+    changes::{limit_time, to_integer},
+    outlook, search,
+};
+
+/// No wake-up reaches a process behind a pooler.
+const POOLED_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl PostgresStore {
+    /// Runs a statement of [`search`] with its parameters.
+    async fn query_range(&self, sql: &str, search: &ItemSearch) -> Result<Vec<Row>> {
+        let ItemSearch { kind, from, to, max, max_bytes, .. } = search;
+        let after = search.start().cloned().unwrap_or_default();
+        let [from, to, index_key] = [from, to, &after.index_key].map(Vec::as_slice);
+        let [max, max_bytes] = [*max, *max_bytes].map(|limit| to_integer(limit as u64));
+        self.query("read", sql, &[kind, &from, &to, &index_key, &after.key, &max, &max_bytes]).await
+    }
     pub(crate) async fn query(
         &self,
         operation: &'static str,
@@ -41,18 +56,10 @@ impl Store for PostgresStore {
     }
 
     async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        let (after, max) = (to_integer(query.after), to_integer(query.max as u64));
-        let columns = "select position, stream, version, id, type, type_version, time, data from postrider.events";
-        let order = if query.newest_first { "desc" } else { "asc" };
-        let rows = if let Some(stream) = &query.stream {
-            let sql = format!(
-                "{columns} where stream = $1 and version > $2 order by version {order} limit $3"
-            );
-            self.query("read", &sql, &[stream, &after, &max]).await?
-        } else {
-            let sql = format!("{columns} where position > $1 order by position {order} limit $2");
-            self.query("read", &sql, &[&after, &max]).await?
-        };
+        let [after, max, max_bytes] =
+            [query.after, query.max as u64, query.max_bytes as u64].map(to_integer);
+        let values: [&dyn Value; 5] = [&query.stream, &query.categories, &after, &max, &max_bytes];
+        let rows = self.query("read", &search::events(query), &values).await?;
         Ok(rows.iter().map(event).collect())
     }
 
@@ -65,11 +72,17 @@ impl Store for PostgresStore {
 
     async fn items(&self, query: &ItemQuery) -> Result<Vec<Item>> {
         let ItemQuery { kind, prefix, after, owner, skip, max, .. } = query;
-        let sql = search::page(query, self.database.has_indexes());
+        let sql = search::page(query);
         // No key with this prefix sorts after this one.
         let last = format!("{prefix}{}", "\u{10ffff}".repeat(MAX_KEY_BYTES / 4));
         let (skip, max) = (to_integer(*skip as u64), to_integer(*max as u64));
-        let values: [&dyn Value; 7] = [kind, prefix.max(after), &last, after, &max, owner, &skip];
+        // The times of PostgreSQL begin in 4714 BC.
+        let due = query.due_from.map(|due| {
+            limit_time(due.max(DateTime::from_timestamp(-210_866_803_200, 0).unwrap_or_default()))
+        });
+        let max_bytes = to_integer(query.max_bytes as u64);
+        let values: [&dyn Value; 9] =
+            [kind, prefix.max(after), &last, after, &max, owner, &skip, &due, &max_bytes];
         Ok(self.query("read", &sql, &values).await?.iter().map(item).collect())
     }
 
@@ -94,15 +107,13 @@ impl Store for PostgresStore {
         self.query("renew", sql, &[&kind, &owner, &seconds(lease)]).await.map(drop)
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.work.subscribe()
+    fn subscribe(&self, topics: Topics) -> WakeUps {
+        self.channel.subscribe(topics)
     }
 
     async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
-        let kinds: Vec<_> = queries.iter().map(|it| &*it.kind).collect();
-        let summed = queries.iter().filter(|it| it.sums_versions).map(|it| &*it.kind);
-        let summed: Vec<_> = summed.collect();
-        let rows = self.query("read", outlook::SQL, &[&kinds, &summed]).await?;
+        let (kinds, marks, keys) = outlook::columns(queries);
+        let rows = self.query("read", &outlook::SQL, &[&kinds, &marks, &keys]).await?;
         Ok(rows.iter().map(outlook::read).collect())
     }
 
@@ -131,7 +142,7 @@ impl Store for PostgresStore {
     }
 
     fn poll_interval(&self, _kind: &str) -> Duration {
-        POLL_INTERVAL
+        if self.database.is_pooled() { POOLED_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     fn stalled_for(&self, _recovery: Duration) -> Duration {
@@ -172,11 +183,17 @@ impl Store for PostgresStore {
                 order by earlier.key desc, earlier.id desc limit 1
             ) as previous from ({selected}) message order by id"
         );
+        let sql = search::within_bytes(sql, "id", "$6", query.max_bytes);
+        let max_bytes = to_integer(query.max_bytes as u64);
         let tenants = distinct(query.tenants.as_deref().unwrap_or_default());
         let tenants: Vec<_> = tenants.map(Tenant::as_str).collect();
         let (after, max) = (to_integer(query.after), to_integer(query.max as u64));
         let rows = self
-            .query("read", &sql, &[&tenants, &after, &max, &query.except_keys, &query.key])
+            .query(
+                "read",
+                &sql,
+                &[&tenants, &after, &max, &query.except_keys, &query.key, &max_bytes],
+            )
             .await?;
         let queued = |row: &Row| {
             let previous = row.get::<_, Option<i64>>(4).map(i64::unsigned_abs);
@@ -235,37 +252,20 @@ impl Store for PostgresStore {
     }
 
     async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
-        if !self.database.has_indexes() || !search::WAITING_KINDS.contains(&kind) {
+        if !search::WAITING_KINDS.contains(&kind) {
             return self.backlog(kind).await;
         }
         let rows = self.query("read", &search::limited_count(), &[&kind, &to_integer(max)]).await?;
         Ok(rows.iter().map(backlog).collect())
     }
 
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
-        if !self.database.has_indexes() {
-            return Ok(None);
-        }
-        let (status, owner) = match search.selection {
-            Selection::Status(status) | Selection::Newest(status) => (Some(status), None),
-            Selection::Undated(owner) => (None, Some(owner)),
-            Selection::Due { owner, .. } => (None, owner),
-            Selection::Open { .. } => (None, None),
-        };
-        let after = search.after.clone().unwrap_or_default();
-        let max = to_integer(search.max as u64);
-        let values: [&dyn Value; 7] =
-            [&search.kind, &status, &owner, &&after.time[..], &after.due, &after.key, &max];
-        let rows = self.query("read", &search::statement(search), &values).await?;
-        Ok(Some(rows.iter().map(item).collect()))
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>> {
+        let rows = self.query_range(&search::search(search), search).await?;
+        Ok(rows.iter().map(|row| Indexed::new(row.get(5), item(row))).collect())
     }
 
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        let (in_group, _) = search::in_saga_group(group, self.database.has_indexes());
-        let sql = format!(
-            "select tenant, lane, count(*) from postrider.items where {in_group} group by tenant, lane"
-        );
-        Ok(self.query("read", &sql, &[&kind]).await?.iter().map(backlog).collect())
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>> {
+        Ok(self.query_range(&search::count(search), search).await?.iter().map(backlog).collect())
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
@@ -323,6 +323,7 @@ fn event(row: &Row) -> StoredEvent {
         type_version: u32::try_from(row.get::<_, i64>(5)).unwrap_or(u32::MAX),
         time: row.get(6),
         data: row.get::<_, Vec<u8>>(7).into(),
+        origin: row.get::<_, Option<Vec<u8>>>(8).map(Bytes::from),
     };
     StoredEvent { position: row.get::<_, i64>(0).unsigned_abs(), record }
 }

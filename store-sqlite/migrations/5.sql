@@ -24,11 +24,43 @@ create trigger postrider_outbox_insert instead of insert on postrider_outbox beg
 -- A stored wait for a task can lack the notice of that task's end. It is checked once.
 update postrider_store_items set due = 0 where kind = 'postrider.saga_mail' and key glob 'task/*' and due is null;
 
--- An erasure can have left the origins of its events, which have personal data. An origin is a MessagePack map that begins with
--- the 16 bytes of `event_id`.
-delete from postrider_store_items
-where kind = 'postrider.event_origin' and substr(data, 1, 12) = x'82a86576656e745f6964c410'
-    and substr(data, 13, 16) not in (select id from postrider_store_events);
+-- These have read the status and the time from the bytes of a record.
+drop index postrider_items_saga_group;
+drop index postrider_items_task_status;
+drop index postrider_items_task_newest;
+drop index postrider_items_task_due;
+drop index postrider_items_saga_newest;
+
+-- The origin of an event was an item: a MessagePack map with the 16 bytes of `event_id`, and then `origin`. An erasure can have left
+-- one without its event.
+alter table postrider_store_events add column origin blob;
+create index postrider_events_id on postrider_store_events (id);
+update postrider_store_events set origin = substr(item.data, 36) from postrider_store_items item
+where item.kind = 'postrider.event_origin' and substr(item.data, 1, 12) = x'82a86576656e745f6964c410'
+    and id = substr(item.data, 13, 16);
+drop index postrider_events_id;
+
+-- The key of a task is due by itself, at the latest when no task can need it.
+delete from postrider_store_items where kind in ('postrider.event_origin', 'postrider.task_key_end');
+update postrider_store_items set kind = 'postrider.task_spare' where kind = 'postrider.task_key' and key glob '*.spare';
+
+alter table postrider_store_items add column key1 blob;
+alter table postrider_store_items add column key2 blob;
+alter table postrider_store_items add column key3 blob;
+alter table postrider_store_items add column key4 blob;
+alter table postrider_store_items add column key5 blob;
+create index postrider_items_key1 on postrider_store_items (kind, key1, key) where key1 is not null;
+create index postrider_items_key2 on postrider_store_items (kind, key2, key) where key2 is not null;
+create index postrider_items_key3 on postrider_store_items (kind, key3, key) where key3 is not null;
+create index postrider_items_key4 on postrider_store_items (kind, key4, key) where key4 is not null;
+create index postrider_items_key5 on postrider_store_items (kind, key5, key) where key5 is not null;
+create index postrider_events_category on postrider_store_events (substr(stream, 1, instr(stream, '/')), position);
+
+-- Only Rust can compute the index keys of the stored tasks and sagas. A store does that before it opens, while this item exists.
+insert into postrider_store_items (kind, key, version, data)
+select 'postrider.upgrade', '', 1, x''
+where exists (
+    select 1 from postrider_store_items where kind in ('postrider.task', 'saga', 'finished_saga', 'postrider.saga_trace'));
 
 delete from postrider_store_items where kind = 'postrider.clock' and key = 'checked';
 

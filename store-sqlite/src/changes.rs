@@ -70,9 +70,9 @@ async fn stream_version(db: &mut impl Statements, stream: &str) -> Result<u64> {
 async fn add_event(db: &mut impl Statements, event: &EventRecord) -> Result<()> {
     event.check_version(stream_version(db, &event.stream).await?)?;
     let sql =
-        "insert into postrider_store_events (stream, version, id, type, type_version, time, data)
-        values (?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-    let EventRecord { stream, version, id, event_type, type_version, time, data } = event;
+        "insert into postrider_store_events (stream, version, id, type, type_version, time, data, origin)
+        values (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+    let EventRecord { stream, version, id, event_type, type_version, time, data, origin } = event;
     let (version, type_version) = (Integer(to_integer(*version)), Integer((*type_version).into()));
     let time = Integer(time.timestamp_micros());
     db.write(
@@ -85,6 +85,7 @@ async fn add_event(db: &mut impl Statements, event: &EventRecord) -> Result<()> 
             type_version,
             time,
             Blob(data),
+            origin.as_deref().map_or(Null, Blob),
         ],
     )
     .await
@@ -105,19 +106,26 @@ async fn change_item(db: &mut impl Statements, change: &ItemChange) -> Result<()
     let owner = owner.as_ref().map_or(Null, |owner| Blob(owner.as_bytes()));
     let (tenant, lane) =
         lane.as_ref().map_or((Null, Null), |it| (text(it.tenant.as_str()), text(&it.name)));
-    let sql = "select rowid, version, due is ?3,
-            owner is ?4 and tenant = coalesce(?5, tenant) and lane = coalesce(?6, lane)
+    let [key1, key2, key3, key4, key5] = change.index_keys.all().map(|key| key.map_or(Null, Blob));
+    let sql = "select rowid, version,
+        due is ?3 and key1 is ?7 and key2 is ?8 and key3 is ?9 and key4 is ?10 and key5 is ?11,
+        owner is ?4 and tenant = coalesce(?5, tenant) and lane = coalesce(?6, lane)
         from postrider_store_items where kind = ?1 and key = ?2";
-    let found = db.find(sql, &[kind, key, due, owner, tenant, lane]).await?;
+    let values = [kind, key, due, owner, tenant, lane, key1, key2, key3, key4, key5];
+    let found = db.find(sql, &values).await?;
     change.check_version(found.map(|[_, version, ..]| version.unsigned_abs()))?;
     // SQLite rewrites the indexes of all columns that a statement sets, also if their values stay the same.
     match (found, data.as_deref().map(Blob)) {
         (None, None) => Ok(()),
         (None, Some(data)) => {
-            let sql =
-                "insert into postrider_store_items (kind, key, version, data, due, owner, tenant, lane)
-                values (?1, ?2, 1, ?3, ?4, ?5, coalesce(?6, ''), coalesce(?7, ''))";
-            db.write(sql, &[kind, key, data, due, owner, tenant, lane]).await
+            let sql = "insert into postrider_store_items
+                (kind, key, version, data, due, owner, tenant, lane, key1, key2, key3, key4, key5)
+                values (?1, ?2, 1, ?3, ?4, ?5, coalesce(?6, ''), coalesce(?7, ''), ?8, ?9, ?10, ?11, ?12)";
+            db.write(
+                sql,
+                &[kind, key, data, due, owner, tenant, lane, key1, key2, key3, key4, key5],
+            )
+            .await
         }
         (Some([row, ..]), None) => {
             db.write("delete from postrider_store_items where rowid = ?1", &[Integer(row)]).await
@@ -127,14 +135,20 @@ async fn change_item(db: &mut impl Statements, change: &ItemChange) -> Result<()
             db.write(sql, &[Integer(row), data]).await
         }
         (Some([row, _, _, 1]), Some(data)) => {
-            let sql = "update postrider_store_items set version = version + 1, data = ?2, due = ?3 where rowid = ?1";
-            db.write(sql, &[Integer(row), data, due]).await
+            let sql = "update postrider_store_items set version = version + 1, data = ?2, due = ?3,
+                key1 = ?4, key2 = ?5, key3 = ?6, key4 = ?7, key5 = ?8 where rowid = ?1";
+            db.write(sql, &[Integer(row), data, due, key1, key2, key3, key4, key5]).await
         }
         (Some([row, ..]), Some(data)) => {
             let sql =
                 "update postrider_store_items set version = version + 1, data = ?2, due = ?3, owner = ?4,
-                tenant = coalesce(?5, tenant), lane = coalesce(?6, lane) where rowid = ?1";
-            db.write(sql, &[Integer(row), data, due, owner, tenant, lane]).await
+                tenant = coalesce(?5, tenant), lane = coalesce(?6, lane),
+                key1 = ?7, key2 = ?8, key3 = ?9, key4 = ?10, key5 = ?11 where rowid = ?1";
+            db.write(
+                sql,
+                &[Integer(row), data, due, owner, tenant, lane, key1, key2, key3, key4, key5],
+            )
+            .await
         }
     }
 }

@@ -27,9 +27,6 @@ const PRECISION: i64 = 15 * SECOND;
 /// The owners of shortened leases have at least this long to renew them.
 const GRACE: i64 = 15 * SECOND;
 
-/// The owner of a stored task stands for its queue, and its due time is no lease.
-const TASK: &str = "postrider.task";
-
 // The records are items of the kind `postrider.clock`, with their value as the due time. No pattern claims them.
 const LATEST: &str = "";
 const AHEAD: &str = "ahead";
@@ -53,7 +50,7 @@ macro_rules! latest_end {
 const MOVE_BACK: &str = concat!(
     "update postrider_store_items as lease indexed by postrider_items_owner set due = max(due - ?3, ",
     latest_end!(),
-    ") where owner is not null and kind <> ?4 and due > ",
+    ") where owner is not null and due > ",
     latest_end!()
 );
 
@@ -105,7 +102,7 @@ pub(crate) async fn observe(db: &mut impl Statements, now: i64) -> Result<()> {
     }
     let step = times.latest - now;
     if step > PRECISION {
-        db.write(MOVE_BACK, &[Integer(now), Integer(GRACE), Integer(step), text(TASK)]).await?;
+        db.write(MOVE_BACK, &[Integer(now), Integer(GRACE), Integer(step)]).await?;
         record(db, AHEAD, times.latest).await?;
     }
     db.write(SHORTEN, &[now, GRACE, PRECISION].map(Integer)).await?;
@@ -119,7 +116,7 @@ pub(crate) async fn before_claim(
     now: i64,
     end: i64,
 ) -> Result<()> {
-    if kind != TASK && longest(db, kind).await? < Some(end - now) {
+    if longest(db, kind).await? < Some(end - now) {
         record(db, &key_of(kind), end - now).await?;
     }
     observe(db, now).await
@@ -151,7 +148,7 @@ pub(crate) async fn before_change(
     now: i64,
 ) -> Result<()> {
     let ItemChange { kind, key, .. } = change;
-    let Some((owner, end)) = change.owner.zip(change.due).filter(|_| kind != TASK) else {
+    let Some((owner, end)) = change.owner.zip(change.due) else {
         return Ok(());
     };
     let end = end.timestamp_micros();

@@ -1,9 +1,6 @@
 //! Adapts statements to a file whose text is UTF-16.
 //!
-//! The indexes of sagas cast text to bytes, so in such a file they never find a field in the JSON of a saga. Statements then
-//! read the sagas themselves. SQLite also sorts text by its bytes in the file, whereas patterns expect the order of UTF-8.
-
-use std::fmt::Write;
+//! SQLite sorts text by its bytes in the file, whereas patterns expect the order of UTF-8.
 
 use rusqlite::{Connection, Result};
 
@@ -18,24 +15,6 @@ impl Encoding {
     pub(crate) fn of(connection: &Connection) -> Result<Self> {
         let name: String = connection.query_row("pragma encoding", [], |row| row.get(0))?;
         Ok(if name == "UTF-8" { Self::Utf8 } else { Self::Utf16 })
-    }
-
-    /// Returns `sql` with each `cast('TEXT' as blob)` standing for the bytes of the text in UTF-8.
-    pub(crate) fn with_utf8_bytes(self, sql: &str) -> String {
-        let mut adapted = String::new();
-        let mut rest = sql;
-        while self == Self::Utf16
-            && let Some((before, cast)) = rest.split_once("cast('")
-            && let Some((text, after)) = cast.split_once("' as blob)")
-        {
-            adapted.extend([before, "x'"]);
-            for byte in text.bytes() {
-                let _infallible = write!(adapted, "{byte:02x}");
-            }
-            adapted.push('\'');
-            rest = after;
-        }
-        adapted + rest
     }
 
     /// Whether the keys of a kind are sorted without an index. That reads all of them for each page, so it is limited to the

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use crate::{
     Transaction,
     call::{Call, Origin},
+    wake_ups::Announcer,
     watchdog::Attempts,
 };
 
@@ -29,7 +30,7 @@ pub(crate) struct Committer {
     env: Env,
     attempts: Arc<Attempts>,
     state: Arc<State>,
-    work: watch::Sender<()>,
+    announcer: Arc<Announcer>,
     last_disk_full: watch::Sender<Option<DateTime<Utc>>>,
 }
 
@@ -63,7 +64,7 @@ impl Committer {
     #[allow(clippy::let_unit_value, reason = "differs between versions of rusqlite")]
     pub(crate) fn new(
         mut handle: Handle,
-        work: watch::Sender<()>,
+        announcer: Arc<Announcer>,
         attempts: Arc<Attempts>,
         env: Env,
     ) -> Self {
@@ -80,7 +81,7 @@ impl Committer {
             env,
             attempts,
             state,
-            work,
+            announcer,
             last_disk_full: watch::Sender::default(),
         }
     }
@@ -120,9 +121,7 @@ impl Committer {
         }
         let failure = match committed {
             Ok(()) => {
-                if tx.creates_work() {
-                    self.work.send_replace(());
-                }
+                self.announcer.announce(tx.topics());
                 if tx.erases() {
                     connection::clear_log(self.connection.connection_mut());
                 }

@@ -115,6 +115,7 @@ mod call;
 mod changes;
 mod clock;
 mod encoding;
+mod events;
 mod group;
 mod items;
 mod lanes;
@@ -125,11 +126,12 @@ mod outlook;
 #[cfg(test)]
 mod plans;
 mod readers;
-mod saga_groups;
+
 mod search;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 mod transaction;
+mod wake_ups;
 mod watchdog;
 mod writer;
 
@@ -140,8 +142,9 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
-    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
-    OutlookQuery, POLL_INTERVAL, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant, mark_call,
+    Backlog, Changes, EventQuery, Indexed, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
+    OutlookQuery, POLL_INTERVAL, QueuedMessage, Store, StoredEvent, Tenant, Topics, WakeUps,
+    mark_call, within_bytes,
 };
 use postrider_sqlite::{Handle, OpenFile, explain};
 use rusqlite::{OptionalExtension, params};
@@ -154,14 +157,8 @@ pub use postrider_sqlite::file_of;
 pub use rusqlite;
 
 use self::{
-    call::Origin,
-    encoding::Encoding,
-    group::Committer,
-    lookups::Lookups,
-    migrations::TABLES,
-    readers::Readers,
-    transaction::{read_event, read_item},
-    watchdog::Watchdog,
+    call::Origin, encoding::Encoding, group::Committer, lookups::Lookups, migrations::TABLES,
+    readers::Readers, transaction::read_item, wake_ups::Channel, watchdog::Watchdog,
     writer::Writer,
 };
 
@@ -180,11 +177,13 @@ pub mod reexports {
 /// its commits are moved from the log into the file.
 #[derive(Debug)]
 pub struct SqliteStore {
+    /// Declared first, because its thread would create the file of the notes again after the last connection has deleted it.
+    channel: Channel,
     writer: Writer,
     readers: Readers,
     lookups: Lookups,
     last_disk_full: watch::Receiver<Option<DateTime<Utc>>>,
-    work: watch::Sender<()>,
+
     watchdog: Watchdog,
     file: Arc<OpenFile>,
     encoding: Encoding,
@@ -194,7 +193,8 @@ pub struct SqliteStore {
 impl SqliteStore {
     /// Opens or creates a file, and updates its tables.
     ///
-    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes.
+    /// Before it updates the tables of Postrider 0.1, it watches them for 6 seconds to see whether an instance still writes. It then
+    /// rewrites each stored task and saga, or waits while another process does that. After a crash, the next call goes on.
     ///
     /// # Errors
     ///
@@ -212,28 +212,34 @@ impl SqliteStore {
     pub async fn open_in(path: impl AsRef<Path> + Send, env: Env) -> Result<Self> {
         let path = path.as_ref().to_owned();
         postrider_sqlite::check_version();
-        readers::run_blocking("open", move || {
+        let opening = readers::run_blocking("open", move || {
             let connection = Handle::open_for_writing(&path)?;
             migrations::migrate(&connection)?;
             let encoding = Encoding::of(&connection).map_err(|error| explain("open", &error))?;
             let file = Arc::clone(connection.file());
             let watchdog = Watchdog::start(Arc::clone(&file))?;
-            let work = watch::Sender::default();
-            let committer =
-                Committer::new(connection, work.clone(), watchdog.attempts(), env.clone());
+            let channel = Channel::open(&file)?;
+            let committer = Committer::new(
+                connection,
+                Arc::clone(&channel.announcer),
+                watchdog.attempts(),
+                env.clone(),
+            );
             Ok(Self {
                 readers: Readers::open(&path)?,
                 lookups: Lookups::start(&path)?,
                 last_disk_full: committer.last_disk_full(),
                 writer: Writer::start(committer)?,
-                work,
+                channel,
                 watchdog,
                 file,
                 encoding,
                 env,
             })
-        })
-        .await
+        });
+        let store = opening.await?;
+        Box::pin(postrider_patterns::upgrade::run(&store)).await?;
+        Ok(store)
     }
 
     /// Returns the `SqliteStore` behind `store`, such as the result of `postrider::store`, for transactions of your own.
@@ -317,23 +323,8 @@ impl Store for SqliteStore {
     }
 
     async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
-        let EventQuery { stream, after, newest_first, max, .. } = query.clone();
-        let (condition, number) = match stream {
-            Some(_) => ("stream = ?1", "version"),
-            None => ("?1 is null", "position"),
-        };
-        let order = if newest_first { "desc" } else { "asc" };
-        let sql = format!(
-            "select * from postrider_store_events where {condition} and {number} > ?2
-            order by {number} {order} limit ?3"
-        );
-        self.readers
-            .read(move |connection| {
-                let mut statement = connection.prepare_cached(&sql)?;
-                let values = params![stream, to_integer(after), to_integer(max as u64)];
-                statement.query_map(values, read_event)?.collect()
-            })
-            .await
+        let query = query.clone();
+        self.readers.read(move |connection| events::select(connection, &query)).await
     }
 
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
@@ -376,8 +367,8 @@ impl Store for SqliteStore {
         self.writer.run_grouped(Origin::Store, move |tx| tx.renew(&kind, owner, lease)).await
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.work.subscribe()
+    fn subscribe(&self, topics: Topics) -> WakeUps {
+        self.channel.announcer.subscribe(topics)
     }
 
     async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>> {
@@ -469,25 +460,30 @@ impl Store for SqliteStore {
             .await
     }
 
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>> {
         let (search, encoding) = (search.clone(), self.encoding);
-        self.readers
-            .read(move |connection| search::run(connection, encoding, &search))
-            .await
-            .map(Some)
+        self.readers.read(move |connection| search::run(connection, encoding, &search)).await
     }
 
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        let (kind, encoding) = (kind.to_owned(), self.encoding);
-        self.readers
-            .read(move |connection| saga_groups::count(connection, encoding, &kind, group))
-            .await
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>> {
+        let (search, encoding) = (search.clone(), self.encoding);
+        self.readers.read(move |connection| search::count(connection, encoding, &search)).await
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
         let (from, to) = (from.clone(), to.clone());
         self.writer.run_grouped(Origin::Store, move |tx| tx.reassign(&from, &to)).await
     }
+}
+
+/// Collects the rows that are [within](within_bytes) a limit of bytes.
+fn page<T>(
+    rows: impl Iterator<Item = rusqlite::Result<T>>,
+    max_bytes: usize,
+    size: impl Fn(&T) -> usize,
+) -> rusqlite::Result<Vec<T>> {
+    let mut fits = within_bytes(max_bytes);
+    rows.take_while(|row| fits(row.as_ref().map_or(0, &size))).collect()
 }
 
 /// SQLite has no unsigned integers. No stored number is as large as the maximum.

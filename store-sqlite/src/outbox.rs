@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, slice};
 use postrider_patterns::store::{OutboxMessage, OutboxQuery, QueuedMessage, Tenant};
 use rusqlite::{Connection, Result, Row, params};
 
-use crate::to_integer;
+use crate::{page, to_integer};
 
 // Each statement reads one tenant, so that the backlog of another costs nothing. `?3` is a list in JSON.
 pub(crate) const OF_ALL_KEYS: &str = "select id, key, data from postrider_store_outbox indexed by postrider_outbox_tenant
@@ -51,13 +51,13 @@ fn first_messages(connection: &Connection, query: &OutboxQuery) -> Result<Vec<Qu
     for tenant in wanted {
         let values =
             params![tenant.as_str(), to_integer(*after), except_keys, key, to_integer(*max as u64)];
-        for message in statement.query_map(values, read_message)? {
-            selected.push(QueuedMessage::new(message?, tenant.clone(), None));
-        }
+        let messages =
+            page(statement.query_map(values, read_message)?, query.max_bytes, |it| it.data.len())?;
+        selected
+            .extend(messages.into_iter().map(|it| QueuedMessage::new(it, tenant.clone(), None)));
     }
     selected.sort_by_key(|queued| queued.message.id);
-    selected.truncate(*max);
-    Ok(selected)
+    page(selected.into_iter().take(*max).map(Ok), query.max_bytes, |it| it.message.data.len())
 }
 
 /// Returns the tenants that have messages, with one search for each.

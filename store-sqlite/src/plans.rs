@@ -1,11 +1,10 @@
 //! Tests that frequent queries do not become slower with the size of the tables.
 
-use postrider_patterns::store::{ItemSearch, Position, SagaGroup, Selection};
+use postrider_patterns::store::{EventQuery, INDEXES, ItemQuery, ItemSearch, Mark, Position};
 use rusqlite::Connection;
-use uuid::Uuid;
 
 use crate::{
-    clock, encoding::Encoding::Utf8, lanes, migrations::TABLES, outbox, outlook, saga_groups,
+    clock, encoding::Encoding::Utf8, events, items, lanes, migrations::TABLES, outbox, outlook,
     search,
 };
 
@@ -58,36 +57,31 @@ fn the_outbox_is_read_without_the_messages_of_other_tenants() {
 }
 
 #[test]
-fn stuck_and_undone_sagas_are_found_without_reading_the_others() {
-    for group in [SagaGroup::Stuck, SagaGroup::Undone] {
-        let source = saga_groups::source(Some(group), Utf8);
-        let page = format!("select * from {source} kind = ?1 and key >= ?2 order by key");
-        assert_searches(&page, &["(kind=? AND <expr>=? AND key>?)"]);
-        assert!(plan(&saga_groups::count_sql(group, Utf8))[0].contains("(kind=? AND <expr>=?)"));
+fn a_category_is_read_without_the_other_events() {
+    let query = EventQuery::all(1).in_categories(["user/".to_owned()]);
+    for query in [query.clone(), query.newest_first()] {
+        assert_searches(&events::statement(&query), &["(<expr>=? AND position>?)"]);
     }
+    let mark = plan(&outlook::mark_statement("user/", &Mark::NewestEvent));
+    assert!(mark.last().unwrap().contains("(<expr>=?)"), "{mark:#?}");
 }
 
 #[test]
-fn searches_begin_at_their_position_and_sort_only_running_work() {
-    let connection = Connection::open_in_memory().unwrap();
-    TABLES.apply(&connection).unwrap();
-    let owned = "insert into postrider_store_items (kind, key, version, data, owner) values ('postrider.task', '', 1, x'', x'01')";
-    connection.execute(owned, []).unwrap();
-    let due = |owner| Selection::Due { owner, is_descending: false };
-    let task = "postrider.task";
-    for (kind, selection, range) in [
-        (task, Selection::Status(b"fail"), "(<expr>=? AND key>?)"),
-        (task, Selection::Newest(b"fail"), "(<expr>=? AND <expr><?)"),
-        (task, Selection::Open { is_descending: true }, "(kind=? AND owner=? AND key<?)"),
-        (task, Selection::Undated(Uuid::nil()), "(owner=? AND due=? AND key>?)"),
-        (task, due(Some(Uuid::nil())), "(owner=? AND (due,key)>(?,?))"),
-        (task, due(None), "(kind=? AND (due,key)>(?,?))"),
-        ("saga", Selection::Newest(b"f"), "(kind=? AND <expr>=? AND <expr><?)"),
-    ] {
-        let mut search = ItemSearch::new(kind, selection, 1);
-        search.after = Some(Position::default());
-        assert_searches(&search::parts(&connection, Utf8, &search).unwrap()[0].sql, &[range]);
+fn searches_begin_at_their_position() {
+    for index in 0..INDEXES {
+        let column = format!("key{}", index + 1);
+        for (is_descending, after, range) in [
+            (false, None, format!("{column}>? AND {column}<?")),
+            (false, Some(Position::default()), format!("({column},key)>(?,?) AND {column}<?")),
+            (true, Some(Position::default()), format!("{column}>? AND ({column},key)<(?,?)")),
+        ] {
+            let mut search = ItemSearch::new("kind", index, b"", 1);
+            (search.is_descending, search.after) = (is_descending, after);
+            assert_searches(&search::statement(&search, Utf8, "data"), &[&range]);
+        }
     }
+    let due = ItemQuery::new("kind", 1).by_due_time();
+    assert_searches(&items::statement(Utf8, &due), &["(kind=? AND (due,key)>(?,?))"]);
     let [next_lane, first_lane, ..] = search::counting_statements();
     assert_searches(&next_lane, &["(kind=? AND tenant=? AND lane>?)"]);
     assert_searches(&first_lane, &["(kind=? AND tenant>?)"]);

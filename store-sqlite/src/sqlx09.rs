@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_patterns::store::Changes;
+use postrider_patterns::store::{Changes, Topics};
 use rusqlite::{ffi, types::ValueRef};
 use sqlx::{
     Connection, Row, Sqlite, SqliteConnection, Transaction, query::Query, sqlite::SqliteArguments,
@@ -70,7 +70,9 @@ impl SqliteStore {
             pragma.execute(&mut *savepoint).await.map_err(explain)?;
         }
         changes::write(&mut *savepoint, changes, self.env.timestamp()).await?;
-        savepoint.commit().await.map_err(explain)
+        savepoint.commit().await.map_err(explain)?;
+        self.channel.announcer.announce_at_end(Topics::of(changes, self.env.timestamp()));
+        Ok(())
     }
 
     /// Returns the data of an item, as the transaction sees it. For the crate `postrider`.

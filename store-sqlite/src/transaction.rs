@@ -4,7 +4,7 @@ use chrono::DateTime;
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
-    Changes, EventRecord, Item, LEASE_RECOVERY, Lane, StoredEvent, Tenant,
+    Changes, EventRecord, Item, LEASE_RECOVERY, Lane, StoredEvent, Tenant, Topics,
 };
 use postrider_sqlite::{Handle, connection, explain, is_disk_full};
 use rusqlite::{
@@ -24,26 +24,26 @@ use crate::{
 pub struct Transaction<'a> {
     connection: &'a Handle,
     env: &'a Env,
-    creates_work: Cell<bool>,
+    topics: Cell<Topics>,
     erases: Cell<bool>,
     writes: Cell<u64>,
     is_disk_full: Cell<bool>,
 }
 
 impl<'a> Transaction<'a> {
-    pub(crate) const fn new(connection: &'a Handle, env: &'a Env) -> Self {
+    pub(crate) fn new(connection: &'a Handle, env: &'a Env) -> Self {
         Self {
             connection,
             env,
-            creates_work: Cell::new(false),
+            topics: Cell::default(),
             erases: Cell::new(false),
             writes: Cell::new(0),
             is_disk_full: Cell::new(false),
         }
     }
 
-    pub(crate) const fn creates_work(&self) -> bool {
-        self.creates_work.get()
+    pub(crate) const fn topics(&self) -> Topics {
+        self.topics.get()
     }
 
     pub(crate) const fn erases(&self) -> bool {
@@ -88,9 +88,7 @@ impl<'a> Transaction<'a> {
     fn write_changes(&self, changes: &Changes) -> Result<()> {
         let now = self.env.timestamp();
         at_once(changes::write(&mut &*self, changes, now))?;
-        if changes.creates_work(now) {
-            self.creates_work.set(true);
-        }
+        self.topics.set(self.topics() | Topics::of(changes, now));
         Ok(())
     }
 
@@ -135,7 +133,7 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
-        self.creates_work.set(true);
+        self.topics.set(self.topics() | Topics::WORK);
         self.count_write();
         lanes::reassign(self, from, to).map_err(|error| explain("reassign", &error))
     }
@@ -217,6 +215,7 @@ pub(crate) fn read_event(row: &Row<'_>) -> rusqlite::Result<StoredEvent> {
         type_version: row.get("type_version")?,
         time: DateTime::from_timestamp_micros(row.get("time")?).unwrap_or_default(),
         data: row.get::<_, Vec<u8>>("data")?.into(),
+        origin: row.get::<_, Option<Vec<u8>>>("origin")?.map(Into::into),
     };
     Ok(StoredEvent { position: row.get::<_, i64>("position")?.unsigned_abs(), record })
 }

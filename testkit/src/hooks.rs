@@ -10,10 +10,10 @@ use postrider_patterns::{
     Changes, Store,
     store::{
         Backlog, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook, OutlookQuery,
-        POLL_INTERVAL, QueuedMessage, SagaGroup, StoredEvent, Tenant,
+        POLL_INTERVAL, QueuedMessage, Indexed, Topics, WakeUps, StoredEvent, Tenant,
     },
 };
-use tokio::sync::watch;
+
 use uuid::Uuid;
 
 /// An operation of a store.
@@ -127,8 +127,7 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
         store.last_disk_full()
     }
 
-    fn subscribe(&self, store: &dyn Store) -> watch::Receiver<()> {
-        store.subscribe()
+    fn subscribe(&self, store: &dyn Store, topics: Topics) -> WakeUps { store.subscribe(topics)
     }
 
     fn clock(&self, store: &dyn Store) -> Option<DateTime<Utc>> {
@@ -259,24 +258,20 @@ impl<H: Hooks> Store for HookedStore<H> {
         .await
     }
 
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
-        let rows = |found: &Option<Vec<Item>>| found.as_ref().map_or(0, Vec::len);
-        self.call(Call::read("search", search.kind), self.store().search(search), rows).await
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>> {
+        self.call(Call::read("search", &search.kind), self.store().search(search), Vec::len).await
     }
 
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        self.call(Call::read("count_sagas", kind), self.store().count_sagas(kind, group), |it| {
-            total(it)
-        })
-        .await
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>> {
+        let call = Call::read("count_range", &search.kind);
+        self.call(call, self.store().count_range(search), |it| total(it)).await
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
         self.call(Call::write("reassign", ""), self.store().reassign(from, to), |_| 0).await
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.hooks.subscribe(&*self.inner)
+    fn subscribe(&self, topics: Topics) -> WakeUps { self.hooks.subscribe(&*self.inner, topics)
     }
 
     fn clock(&self) -> Option<DateTime<Utc>> {

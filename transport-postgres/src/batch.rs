@@ -105,19 +105,28 @@ async fn execute(
         let sql = if is_single { SEND_SINGLE.as_str() } else { SEND };
         return session.query_until(deadline, Lane::Publishing, sql, &messages).await;
     }
-    let records: [&dyn Value; 4] = [
+    let index_key =
+        |index: usize| column(batch, |it| it.record.as_ref()?.index_keys[index].as_deref());
+    let records: [&dyn Value; 8] = [
         &column(batch, |it| Some(it.record.as_ref()?.kind.as_str())),
         &column(batch, |it| Some(it.record.as_ref()?.key.as_str())),
         &column(batch, |it| Some(&it.record.as_ref()?.data[..])),
-        &column(batch, |it| it.record.as_ref()?.owner),
+        &index_key(0),
+        &index_key(1),
+        &index_key(2),
+        &index_key(3),
+        &index_key(4),
     ];
-    let items =
-        format!("{}.items (kind, key, version, data, owner)", session.schema.store_identifier());
+    let items = format!(
+        "{}.items (kind, key, version, data, key1, key2, key3, key4, key5)",
+        session.schema.store_identifier()
+    );
     let sql = if is_single {
         format!(
             "{}, recorded as (
                 insert into {items}
-                select $10[1], $11[1], 1, $12[1], $13[1] from sent where outcome = 'stored' and positions <> '{{}}'
+                select $10[1], $11[1], 1, $12[1], $13[1], $14[1], $15[1], $16[1], $17[1]
+                from sent where outcome = 'stored' and positions <> '{{}}'
             )
             select * from sent",
             single::SEND
@@ -127,9 +136,10 @@ async fn execute(
         format!(
             "with sent as ({SEND}), recorded as (
                 insert into {items}
-                select kind, key, 1, data, owner from (
-                    select unnest($10), unnest($11), unnest($12), unnest($13), generate_subscripts($10, 1)
-                ) list (kind, key, data, owner, n)
+                select kind, key, 1, data, key1, key2, key3, key4, key5 from (
+                    select unnest($10), unnest($11), unnest($12), unnest($13), unnest($14), unnest($15), unnest($16), unnest($17),
+                        generate_subscripts($10, 1)
+                ) list (kind, key, data, key1, key2, key3, key4, key5, n)
                 where kind is not null and (n in (select unnest(positions) from sent where outcome = 'stored')) is true
             )
             select * from sent"

@@ -94,13 +94,7 @@ impl StoreOption {
 
     pub(crate) async fn migrate(self) -> Result<()> {
         let url = self.url()?;
-        let migration = async {
-            let store = postrider::store(&url).await?;
-            match PostgresStore::of(&store) {
-                Ok(store) => store.build_indexes().await,
-                Err(_) => Ok(()),
-            }
-        };
+        let migration = async { postrider::store(&url).await.map(drop) };
         advise(migration.with_subscriber(migration_log()).await, "store")
     }
 
@@ -151,9 +145,9 @@ pub(crate) fn as_postgres_url(url: &str) -> Option<String> {
         .then(|| format!("postgres://{rest}"))
 }
 
-/// Shows for what a migration waits.
+/// Shows the progress of a migration, and for what it waits.
 fn migration_log() -> Dispatch {
-    log::to_stderr("postrider_store_postgres")
+    log::to_stderr("postrider_patterns::upgrade")
 }
 
 fn refusal_timeout_in(url: &str) -> Option<Duration> {

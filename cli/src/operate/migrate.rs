@@ -28,7 +28,7 @@ pub(crate) struct Arguments {
 enum Database {
     Sqlite,
     Postgres,
-    PostgresIndexes,
+
     PostgresBroker,
     SqliteBroker,
 }
@@ -42,11 +42,7 @@ pub(crate) async fn run(Arguments { store, broker, print }: Arguments) -> Result
         Some(Database::Postgres) => {
             postgres::migration_scripts(store.postgres_url().unwrap_or("postgres://"))?
         }
-        Some(Database::PostgresIndexes) => {
-            let statements =
-                postgres::index_statements(store.postgres_url().unwrap_or("postgres://"))?;
-            return Ok(statements.join(";\n") + ";\n");
-        }
+
         Some(Database::PostgresBroker) => transport_postgres::migration_scripts(
             broker.postgres_url().as_deref().unwrap_or("postgres://"),
         )?,

@@ -8,7 +8,7 @@ use postrider_patterns::{
     Store,
     codec::ReadableBody,
     operations::{ChangeLog, ChangeRecord, explain, future_time, past_time},
-    store::{MANY, has_indexes, is_cursor},
+    store::{MANY, is_cursor},
 };
 use tokio::time::timeout;
 
@@ -90,9 +90,9 @@ pub(super) fn body(content_type: Option<&str>, body: &[u8]) -> String {
     format::short_json(ReadableBody::new(content_type, body).as_str(), MAX_BODY_CHARS)
 }
 
-/// Whether a list can begin with the newest without reading everything. A link with an ID as `after` keeps the order of IDs.
-pub(super) async fn is_newest_first(store: &dyn Store, after: &str) -> Result<bool, Failure> {
-    Ok((after.is_empty() || is_cursor(after)) && read(has_indexes(store)).await?)
+/// Whether a list begins with the newest. A link with an ID as `after` keeps the order of IDs.
+pub(super) fn is_newest_first(after: &str) -> bool {
+    after.is_empty() || is_cursor(after)
 }
 
 /// Writes a count that may have ended above [`MANY`].

@@ -142,6 +142,7 @@ async fn shows_an_incomplete_erasure() {
         type_version: 1,
         time: store.timestamp(),
         data: "{}".into(),
+        origin: None,
     };
     store.commit(Changes::new().event(erasure)).await.unwrap();
     project::<1>(&post).await;

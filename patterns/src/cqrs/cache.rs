@@ -149,7 +149,7 @@ impl QueryCache {
     }
 
     /// Returns stored answers without reading the store. An answer may then lack a commit of this process for some
-    /// milliseconds, and that of another process for [`Store::poll_interval`]. Default: each query reads the store.
+    /// milliseconds, or for [`Store::poll_interval`] if its wake-up is lost. Default: each query reads the store.
     #[must_use]
     pub const fn allow_stale(mut self) -> Self {
         self.allows_stale = true;

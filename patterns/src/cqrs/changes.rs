@@ -1,7 +1,6 @@
 //! Follows the log of events, to find out which streams have changed.
 
 use std::{
-    future::pending,
     hash::{DefaultHasher, Hash, Hasher},
     sync::{
         Arc,
@@ -10,12 +9,11 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::future::try_join;
 use postrider_core::Result;
 use tokio::{
     sync::{Notify, watch},
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_util::sync::DropGuard;
 use uuid::Uuid;
@@ -23,8 +21,9 @@ use uuid::Uuid;
 use crate::{
     background::{self, Backoff},
     store::{
-        EventQuery, Reporter, Store, StoredEvent,
+        Board, EventQuery, Item, OutlookQuery, Reporter, Store, StoredEvent, Topics,
         kinds::{ERASURE, LAST_REBUILD},
+        known,
     },
 };
 
@@ -151,14 +150,18 @@ fn place(event: &StoredEvent) -> Place {
 /// What the follower has last seen.
 struct Last {
     event: Option<Place>,
-    rebuild: Option<Bytes>,
+    /// The size of that event.
+    bytes: usize,
+    rebuild: Option<Item>,
 }
 
 impl Last {
     async fn read(store: &dyn Store) -> Result<Self> {
         let rebuild = last_rebuild(store).await?;
+        let event = store.events(&EventQuery::all(1).newest_first()).await?.pop();
         Ok(Self {
-            event: store.events(&EventQuery::all(1).newest_first()).await?.first().map(place),
+            bytes: event.as_ref().map_or(0, |it| it.data.len()),
+            event: event.as_ref().map(place),
             rebuild,
         })
     }
@@ -168,8 +171,8 @@ impl Last {
     }
 }
 
-async fn last_rebuild(store: &dyn Store) -> Result<Option<Bytes>> {
-    Ok(store.item(LAST_REBUILD, "").await?.map(|item| item.data))
+async fn last_rebuild(store: &dyn Store) -> Result<Option<Item>> {
+    store.item(LAST_REBUILD, "").await
 }
 
 /// Continues at the end of the log, and outdates all answers.
@@ -182,7 +185,9 @@ async fn restart(store: &dyn Store, changes: &StreamChanges, last: &mut Last) ->
 /// Records the events after `last`. Returns whether there may be more.
 async fn read_page(store: &dyn Store, changes: &StreamChanges, last: &mut Last) -> Result<bool> {
     // The last event is read again. If it is gone, it was erased, or a failover has undone it.
-    let query = EventQuery::all(PAGE).with_after(last.position().saturating_sub(1));
+    let mut query = EventQuery::all(PAGE).with_after(last.position().saturating_sub(1)).limited();
+    // That event alone must not fill the page.
+    query.max_bytes += last.bytes;
     let (events, rebuild) = try_join(store.events(&query), last_rebuild(store)).await?;
     let new = events.get(usize::from(last.event.is_some())..).unwrap_or_default();
     let is_gone = last.event.is_some() && events.first().map(place) != last.event;
@@ -191,18 +196,21 @@ async fn read_page(store: &dyn Store, changes: &StreamChanges, last: &mut Last) 
     }
     for event in new {
         changes.record(&event.stream, event.position);
-        last.event = Some(place(event));
+        (last.event, last.bytes) = (Some(place(event)), event.data.len());
     }
-    Ok(events.len() == PAGE)
+    Ok(query.is_full(&events))
 }
 
 async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>, mut last: Last) {
-    let mut commits = store.subscribe();
+    let mut commits = store.subscribe(Topics::EVENTS | Topics::items(LAST_REBUILD));
+    // For the wake-ups that are lost.
+    let marks = vec![OutlookQuery::newest_event(""), OutlookQuery::item(LAST_REBUILD, "")];
+    let watch = Board::of(&store).watch(marks, Topics::default());
     let reporter = Reporter::new(&store, "events for cached answers not read");
     let (mut backoff, mut has_failed) = (STORE_BACKOFF, false);
     let mut full_pages = 0;
     loop {
-        commits.mark_unchanged();
+        commits.take();
         let number = changes.begun.fetch_add(1, Ordering::SeqCst) + 1;
         // After a failover, answers may include lost events that were never read here.
         let read = if has_failed || full_pages >= MAX_PAGES {
@@ -224,17 +232,13 @@ async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>, mut last: La
         }
         full_pages = 0;
         changes.reads.send_replace(Reads { ended: number, is_slow: false });
-        let commit = async {
-            if commits.changed().await.is_err() {
-                pending::<()>().await;
-            }
-        };
+        let seen = [last.position()..=last.position(), known(last.rebuild.as_ref())];
         tokio::select! {
-            biased;
-            () = changes.read_wanted.notified() => {}
-            () = commit => {}
-            () = sleep(store.poll_interval("events")) => {}
-        }
+                    biased;
+                    () = changes.read_wanted.notified() => {}
+                    _woken = commits.next() => {}
+        () = watch.changed(seen) => {}
+                }
     }
 }
 

@@ -122,6 +122,7 @@ impl<A: Aggregate> Entity<A> {
         let records = events.map(|((event, (id, time)), version)| {
             let event = event.variant();
             let record = EventRecord {
+                origin: None,
                 stream: stream.clone(),
                 version,
                 id: *id,

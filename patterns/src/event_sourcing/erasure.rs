@@ -7,7 +7,7 @@ use postrider_core::{Error, ErrorKind, Result};
 use tokio::time::sleep;
 
 use super::{
-    Aggregate, Origin, Projection, Repository,
+    Aggregate, Projection, Repository,
     projection::{Checkpoint, Definition, Output, erasures},
 };
 use crate::{
@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl<A: Aggregate> Repository<A> {
-    /// Deletes the events of an entity, their [origins](Origin), its snapshot, and its own rows of each [`ViewRow`](super::ViewRow)
+    /// Deletes the events of an entity, their [origins](super::Origin), its snapshot, and its own rows of each [`ViewRow`](super::ViewRow)
     /// and of [`with_view`](Self::with_view). `also` is part of the same commit: use it for the rows of other views, from
     /// [`View::delete`](super::View::delete). The events are not decoded, so this also removes an entity that cannot be loaded.
     ///
@@ -59,9 +59,7 @@ impl<A: Aggregate> Repository<A> {
             Projection::wait_for_all(&self.store, self.position(id).await?, &informed).await?;
 
         let commands = waiting_commands(&*self.store, A::TYPE, id).await?;
-        let origins =
-            Origin::deletions(&*self.store, &stream).await?.into_iter().map(ItemChange::from);
-        let changes = origins.fold(changes, Changes::item).erase_stream(&*stream);
+        let changes = changes.erase_stream(&*stream);
         let mut notified = self.commit_erasure(id, changes, &definitions).await?;
         // A projection that has just started may have read the events.
         let mut started = Definition::read_all(&*self.store).await?;
@@ -71,7 +69,6 @@ impl<A: Aggregate> Repository<A> {
         if !started.is_empty() {
             notified.extend(self.commit_erasure(id, Changes::new(), &started).await?);
         }
-        Origin::delete_rest(&*self.store, &stream).await?;
 
         // The ID may be personal data.
         if !commands.is_empty() {
@@ -167,6 +164,7 @@ impl<A: Aggregate> Repository<A> {
             type_version: 1,
             time: self.env.timestamp().trunc_subsecs(6),
             data: Bytes::from_static(erasures::WITH_NOTICES),
+            origin: None,
         }
     }
 }

@@ -78,7 +78,8 @@ impl<A: Aggregate> Repository<A> {
         let mut position = 0;
         let mut result = Ok(0);
         while position < end {
-            let page = self.store.events(&EventQuery::all(PAGE).with_after(position)).await?;
+            let page =
+                self.store.events(&EventQuery::all(PAGE).with_after(position).limited()).await?;
             position = page.last().map_or(end, |event| event.position);
             let first_events = page.into_iter().filter(|event| event.version == 1);
             let ids: Vec<_> = first_events

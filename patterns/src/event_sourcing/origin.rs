@@ -1,23 +1,17 @@
 //! The author and the cause of each event.
-//!
-//! The record of an event has no field for this, so each event has an item beside it.
 
-use std::{borrow::Cow, sync::Arc};
+use std::sync::Arc;
 
-use futures_util::future::try_join_all;
-use postrider_core::{ErrorKind, HeaderValue, Result};
+use bytes::Bytes;
+use postrider_core::{HeaderValue, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use uuid::Uuid;
 
 use super::{Aggregate, Recorded, Repository, recorded::decode as decode_event};
 use crate::{
     consumer::Context,
-    message::{derived_id, headers},
-    store::{
-        Changes, EventQuery, EventRecord, Expected, Item, ItemChange, ItemQuery, Store, decode,
-        encode, kinds::EVENT_ORIGIN, visit_items,
-    },
+    message::headers,
+    store::{EventQuery, EventRecord, Store, StoredEvent, decode, encode},
 };
 
 /// The message and the metadata with which an event was recorded.
@@ -50,19 +44,15 @@ pub struct HistoryEntry<E> {
     pub origin: Option<Origin>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Record<'a> {
-    /// An origin can outlast the erasure of its event for a moment, and the version may then be that of another event.
-    event_id: Uuid,
-    origin: Cow<'a, Origin>,
-}
-
-fn key_prefix(stream: &str) -> String {
-    format!("{}/", derived_id([stream.as_bytes()]).simple())
-}
-
-fn key(event: &EventRecord) -> String {
-    format!("{}{}", key_prefix(&event.stream), event.version)
+async fn events_with_origins(
+    store: &dyn Store,
+    stream: &str,
+    after: u64,
+    max: usize,
+) -> Result<Vec<StoredEvent>> {
+    let mut query = EventQuery::stream(stream, max).with_after(after);
+    query.needs_origins = true;
+    store.events(&query).await
 }
 
 impl Origin {
@@ -72,61 +62,14 @@ impl Origin {
     ///
     /// The errors of the store.
     pub async fn read(store: &Arc<dyn Store>, event: &EventRecord) -> Result<Option<Self>> {
-        let Some(item) = store.item(EVENT_ORIGIN, &key(event)).await? else { return Ok(None) };
-        let record: Record<'_> = decode(&item.data)?;
-        Ok((record.event_id == event.id).then(|| record.origin.into_owned()))
+        let after = event.version.saturating_sub(1);
+        let stored = events_with_origins(&**store, &event.stream, after, 1).await?.pop();
+        // After an erasure, another event can have this version.
+        stored.filter(|stored| stored.id == event.id).map_or(Ok(None), |stored| Self::of(&stored))
     }
 
-    /// Returns those of a stream.
-    pub(super) async fn deletions(store: &dyn Store, stream: &str) -> Result<Vec<Deletion>> {
-        let mut deletions = Vec::new();
-        let query = ItemQuery::new(EVENT_ORIGIN, 0).with_prefix(key_prefix(stream));
-        visit_items(store, query, |item| deletions.push(Deletion::of(item))).await?;
-        Ok(deletions)
-    }
-
-    /// Deletes those that a writer has added just before the erasure of a stream.
-    pub(super) async fn delete_rest(store: &dyn Store, stream: &str) -> Result<()> {
-        for rest in Self::deletions(store, stream).await? {
-            let version: u64 =
-                rest.key.rsplit('/').next().and_then(|it| it.parse().ok()).unwrap_or(1);
-            let query = EventQuery::stream(stream, 1).with_after(version.saturating_sub(1));
-            // The ID of the entity may be in use again.
-            if store.events(&query).await?.pop().is_none_or(|event| Some(event.id) != rest.event_id)
-            {
-                rest.commit(store).await?;
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A stored origin, without its contents.
-pub(super) struct Deletion {
-    key: String,
-    version: u64,
-    event_id: Option<Uuid>,
-}
-
-impl Deletion {
-    fn of(item: Item) -> Self {
-        let event_id = decode::<Record<'_>>(&item.data).ok().map(|record| record.event_id);
-        Self { key: item.key, version: item.version, event_id }
-    }
-
-    async fn commit(self, store: &dyn Store) -> Result<()> {
-        let unchanged = Expected::Version(self.version);
-        match store.commit(Changes::new().item(ItemChange::from(self).expect(unchanged))).await {
-            // It is that of a new event now.
-            Err(error) if error.kind() == ErrorKind::Conflict => Ok(()),
-            deleted => deleted,
-        }
-    }
-}
-
-impl From<Deletion> for ItemChange {
-    fn from(deletion: Deletion) -> Self {
-        Self::delete(EVENT_ORIGIN, deletion.key)
+    fn of(event: &EventRecord) -> Result<Option<Self>> {
+        event.origin.as_deref().map(decode).transpose()
     }
 }
 
@@ -138,11 +81,8 @@ pub(super) struct Author {
 }
 
 impl Author {
-    pub(super) fn origins(
-        &self,
-        events: &[EventRecord],
-        cause: Option<&Context>,
-    ) -> Result<Changes> {
+    /// Returns the encoded origin of new events, unless it is empty.
+    pub(super) fn origin(&self, cause: Option<&Context>) -> Result<Option<Bytes>> {
         let mut origin = Origin::default();
         if let Some(cause) = cause {
             origin.message_type = cause.message().message_type.as_deref().map(str::to_owned);
@@ -158,13 +98,7 @@ impl Author {
         if let Some(metadata) = &self.metadata {
             origin.metadata = Value::clone(metadata);
         }
-        if origin == Origin::default() {
-            return Ok(Changes::new());
-        }
-        events.iter().try_fold(Changes::new(), |changes, event| {
-            let record = Record { event_id: event.id, origin: Cow::Borrowed(&origin) };
-            Ok(changes.item(ItemChange::put(EVENT_ORIGIN, key(event), encode(&record)?)))
-        })
+        (origin != Origin::default()).then(|| encode(&origin).map(Bytes::from)).transpose()
     }
 }
 
@@ -189,11 +123,10 @@ impl<A: Aggregate> Repository<A> {
         after: u64,
         max: usize,
     ) -> Result<Vec<HistoryEntry<A::Event>>> {
-        let events =
-            self.store.events(&EventQuery::stream(A::stream(id), max).with_after(after)).await?;
-        let origins =
-            try_join_all(events.iter().map(|event| Origin::read(&self.store, event))).await?;
-        let entries = events.into_iter().zip(origins).map(|(stored, origin)| {
+        let events = events_with_origins(&*self.store, &A::stream(id), after, max).await?;
+        let entries = events.into_iter().map(|mut stored| {
+            let origin = Origin::of(&stored)?;
+            stored.record.origin = None;
             let event = decode_event(&stored, &self.tolerance)?;
             Ok(HistoryEntry { recorded: Recorded { event, stored }, origin })
         });

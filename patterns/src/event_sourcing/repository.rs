@@ -196,7 +196,9 @@ impl<A: Aggregate> Repository<A> {
         snapshot: Snapshot<A>,
     ) -> Result<Option<Entity<A>>, LoadError> {
         let stream = A::stream(id);
-        let query = EventQuery::stream(stream, PAGE).with_after(snapshot.version.saturating_sub(1));
+        let query = EventQuery::stream(stream, PAGE)
+            .with_after(snapshot.version.saturating_sub(1))
+            .limited();
         let events = self.store.events(&query).await.map_err(LoadError::Store)?;
         if !events.first().is_some_and(|event| snapshot.follows(event)) {
             return Ok(None);
@@ -204,7 +206,7 @@ impl<A: Aggregate> Repository<A> {
         let mut entity =
             Entity::restore(id.to_owned(), snapshot.state, snapshot.version, self.env.clone());
         self.apply(&mut entity, &events[1..])?;
-        if events.len() == PAGE {
+        if query.is_full(&events) {
             entity = self.replay(entity, u64::MAX).await?;
         }
         Ok(Some(entity))
@@ -236,9 +238,9 @@ impl<A: Aggregate> Repository<A> {
         let stream = A::stream(entity.id());
         while entity.version() < last {
             let max = usize::try_from(last - entity.version()).unwrap_or(PAGE).min(PAGE);
-            let query = EventQuery::stream(&*stream, max).with_after(entity.version());
+            let query = EventQuery::stream(&*stream, max).with_after(entity.version()).limited();
             let events = self.store.events(&query).await.map_err(LoadError::Store)?;
-            let is_end = events.len() < max;
+            let is_end = !query.is_full(&events);
             self.apply(&mut entity, &events)?;
             if is_end {
                 break;
@@ -362,10 +364,12 @@ impl<A: Aggregate> Repository<A> {
             return Ok(Changes::new().expect_stream(A::stream(entity.id()), entity.version()));
         }
         let new = NewEvents { entity, records: &records, cause };
-        let origins = self.author.iter().map(|author| author.origins(&records, cause));
-        let effects = self.effects.iter().map(|(_, effect)| effect(&new)).chain(origins);
+        let origin = self.author.as_ref().map_or(Ok(None), |author| author.origin(cause))?;
+        let effects = self.effects.iter().map(|(_, effect)| effect(&new));
         let effects = effects.collect::<Result<Vec<_>>>()?.into_iter();
-        let events = records.into_iter().fold(Changes::new(), Changes::event);
+        let events =
+            records.into_iter().map(|record| EventRecord { origin: origin.clone(), ..record });
+        let events = events.fold(Changes::new(), Changes::event);
         Ok(effects.fold(events, Changes::and))
     }
 

@@ -1,17 +1,18 @@
 use std::{borrow::Cow, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
-use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
+use postrider_core::{Error, ErrorKind, Escaped, Result};
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::timeout;
 
 use super::{
     Page,
-    projection::{Checkpoint, Projection, batch},
+    projection::{Checkpoint, Projection, batch, until_passed},
 };
 use crate::{
-    background::{Backoff, query_scope},
+    background::query_scope,
     codec::{Codec, Limits, from_json_slice},
     error::HandlerError,
-    store::{EventQuery, Expected, Item, ItemChange, ItemQuery, Store, kinds::VIEW},
+    store::{EventQuery, Expected, Item, ItemChange, ItemQuery, POLL_INTERVAL, Store, kinds::VIEW},
 };
 
 const MAX_PAGE_SIZE: u64 = 1_000;
@@ -204,17 +205,13 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     }
 
     async fn reach(&self, position: u64) -> Result<()> {
-        let env = Env::system();
-        let end = env.deadline(START_TIMEOUT);
-        let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
+        let mut patience = START_TIMEOUT;
         loop {
-            backoff.wait().await;
-            if Checkpoint::read(&*self.store, &self.name).await?.position >= position {
-                return Ok(());
+            match timeout(patience, until_passed(&self.store, &self.name, position)).await {
+                Ok(passed) => return passed,
+                Err(_elapsed) => self.check_reachable(position).await?,
             }
-            if env.now() > end {
-                self.check_reachable(position).await?;
-            }
+            patience = POLL_INTERVAL;
         }
     }
 

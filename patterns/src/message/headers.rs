@@ -81,6 +81,8 @@ pub const CALLER: &str = "postrider-caller";
 /// The server that sent the reply to a request to all servers.
 pub const INSTANCE: &str = "postrider-instance";
 
+/// The [tag](crate::SubmitOptions::with_tag) of a stored task.
+pub const TAG: &str = "postrider-tag";
 /// The key of a unique task.
 pub const UNIQUE_KEY: &str = "postrider-unique-key";
 /// In a task that was submitted by one with its unique key: its depth in that chain, `:`, and the ID of the first task.

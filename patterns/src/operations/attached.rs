@@ -54,15 +54,14 @@ impl SagaClient {
         let children = self.repair_children(saga_id, &SagaRepair::Resume).await?;
         if children > 0 { Ok(()) } else { own }
     }
-    /// Counts the unfinished children and tasks of a saga. If it has children, this reads the state of each unfinished saga.
-    /// Cancellation safe.
+    /// Counts the unfinished children and tasks of a saga. Cancellation safe.
     ///
     /// # Errors
     ///
     /// See [`SagaClient`].
     pub async fn attached(&self, saga_id: &str) -> Result<Attached> {
         let descendants = match self.may_have_children(saga_id).await? {
-            true => self.descendants(&|id| id == saga_id).await?,
+            true => self.descendants(&[saga_id].into()).await?,
             false => Vec::new(),
         };
         self.count_attached(vec![saga_id], &descendants).await
@@ -99,14 +98,14 @@ impl SagaClient {
             return Ok(0);
         }
         let options = RepairOptions::default();
-        let report = self.repair_descendants(&|id| id == saga_id, repair, &options).await?;
+        let report = self.repair_descendants(&[saga_id].into(), repair, &options).await?;
         report.failure.map_or(Ok(report.done), Err)
     }
 
     /// The report omits the children that have refused.
     pub(super) async fn repair_descendants(
         &self,
-        is_root: Roots<'_>,
+        roots: Roots<'_>,
         repair: &SagaRepair,
         options: &RepairOptions,
     ) -> Result<RepairReport> {
@@ -118,7 +117,7 @@ impl SagaClient {
         let mut total = RepairReport::default();
         let mut tried = HashSet::new();
         for _ in 0..MAX_SEARCHES {
-            let mut children = self.descendants(is_root).await?;
+            let mut children = self.descendants(roots).await?;
             children.retain(|child| needs_repair(child) && tried.insert(child.id.clone()));
             let ids: Vec<_> = children.iter().map(|child| &*child.id).collect();
             let repair_one = |index: usize| self.repair_child(ids[index], repair);

@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use chrono::TimeDelta;
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     schedule::due_schedule,
     store::{
-        Item, ItemQuery, ItemSearch, Selection, Store, Tenant,
+        Item, ItemQuery, PAGE_BYTES, Store, Tenant,
         kinds::{LINED_COMMAND, OUTBOX, RUN_TIME_SCHEDULE, SAGA, SAGA_MAIL, SCHEDULE, TASK_MERGE},
     },
 };
@@ -88,11 +88,10 @@ impl DueWork {
 
 /// Returns the first items that are due or have an owner, and whether more may be due.
 async fn due(store: &dyn Store, kind: &'static str) -> Result<(Vec<Item>, bool)> {
-    let search = ItemSearch::new(kind, Selection::Due { owner: None, is_descending: false }, MAX);
-    let (found, now) = (store.search(&search).await?, store.timestamp());
-    let why = "this store cannot search for due work";
-    let mut items = found.ok_or_else(|| Error::new(ErrorKind::Unsupported, "count", why))?;
-    let has_more = items.get(MAX - 1).is_some_and(|last| last.due <= Some(now));
+    let mut query = ItemQuery::new(kind, MAX).by_due_time();
+    query.max_bytes = PAGE_BYTES;
+    let (mut items, now) = (store.items(&query).await?, store.timestamp());
+    let has_more = query.is_full(&items) && items.last().is_some_and(|last| last.due <= Some(now));
     items.retain(|it| it.due <= Some(if it.owner.is_some() { now + LEASE_HORIZON } else { now }));
     Ok((items, has_more))
 }

@@ -121,8 +121,7 @@ impl SagaSelection {
     ///
     /// See [`SagaClient`].
     pub async fn attached(&self) -> Result<Attached> {
-        let members: HashSet<_> = self.ids().collect();
-        let descendants = self.client.descendants(&|id| members.contains(id)).await?;
+        let descendants = self.client.descendants(&self.ids().collect()).await?;
         self.client.count_attached(self.ids().collect(), &descendants).await
     }
 
@@ -206,9 +205,10 @@ impl SagaSelection {
         let has_children =
             self.repairs_children || matches!(repair, SagaRepair::Pause | SagaRepair::Resume);
         if has_children && report.failure.is_none() {
-            let is_parent = |id: &str| lock(&parents).contains(id);
+            let parents = lock(&parents).clone();
+            let roots = parents.iter().map(|id| &**id).collect();
             let options = options.without_progress();
-            match self.client.repair_descendants(&is_parent, repair, &options).await {
+            match self.client.repair_descendants(&roots, repair, &options).await {
                 Ok(children) => {
                     report.children = children.done;
                     report.left += children.left;

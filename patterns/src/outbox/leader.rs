@@ -17,7 +17,7 @@ use super::{
     survey::{Reports, Survey},
 };
 use crate::store::{
-    ABSENT_AFTER, Board, Lease, Reporter, Tenant, Tenants,
+    ABSENT_AFTER, Board, Lease, Reporter, Tenant, Tenants, Topics,
     kinds::{OUTBOX, OUTBOX_RELAY, TENANT_RELAY},
     needs_polling,
 };
@@ -224,7 +224,7 @@ impl Leader {
 
     async fn survey_regularly(&self, role: &watch::Sender<Role>, surveys: &watch::Sender<Survey>) {
         let Link { store, env, .. } = &self.link;
-        let (mut work, mut reports) = (store.subscribe(), Reports::default());
+        let (mut work, mut reports) = (store.subscribe(Topics::WORK), Reports::default());
         let reporter = Reporter::new(store, "tenants of the outbox not read");
         loop {
             let start = env.now();
@@ -242,7 +242,7 @@ impl Leader {
             if is_quiet {
                 // A store in memory needs no polling, which would slow down tests on virtual time.
                 let _is_changed =
-                    timeout(store.poll_interval(OUTBOX).min(ABSENT_AFTER), work.changed()).await;
+                    timeout(store.poll_interval(OUTBOX).min(ABSENT_AFTER), work.next()).await;
             }
         }
     }

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
     store::{
-        GuardedStore, Lane, OutboxQuery, Store, Tenant, Tenants, Use, admit, kinds::OUTBOX,
+        GuardedStore, Lane, OutboxQuery, Store, Tenant, Tenants, Topics, Use, admit, kinds::OUTBOX,
         needs_polling, with_clock_of,
     },
     work_queue::{Lines, Merger},
@@ -193,12 +193,12 @@ async fn run_on_demand(
     tenant: &Tenant,
     stop: &CancellationToken,
 ) -> Result<()> {
-    let mut work = store.subscribe();
+    let mut work = store.subscribe(Topics::WORK);
     while !stop.is_cancelled() {
         if !may_have_backlog(store, tenant).await {
             tokio::select! {
                 biased;
-                Ok(()) = work.changed() => {}
+                _woken = work.next() => {}
                 () = stop.cancelled() => {}
             }
             continue;

@@ -2,7 +2,6 @@ use std::{future::pending, mem, sync::Arc, time::Duration};
 
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
 use tokio::{
-    sync::watch,
     task::{JoinError, JoinSet},
     time::{Instant, sleep_until},
 };
@@ -17,14 +16,14 @@ use crate::{
     background::{Backoff, SEARCH_PAUSE_FACTOR},
     consumer::{Count, Counters},
     store::{
-        Changes, GuardedStore, OutboxQuery, QueuedMessage, Reporter, Store, Tenant, kinds::OUTBOX,
+        Changes, GuardedStore, OutboxQuery, PAGE_BYTES, QueuedMessage, Reporter, Store, Tenant,
+        Topics, WakeUps, kinds::OUTBOX,
     },
 };
 
 /// The number of messages that are read at once, depending on their size.
 const MIN_PAGE: usize = 10;
 const MAX_PAGE: usize = 200;
-const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// The time from a notification to the next rescan, also if the store needs no polling. Reassigned messages have old IDs.
 const MAX_RESCAN_DELAY: Duration = Duration::from_secs(5);
@@ -60,7 +59,7 @@ pub(super) enum Until<'a> {
 pub(super) struct Session<'a> {
     link: &'a Link,
     tenants: Vec<Tenant>,
-    work: watch::Receiver<()>,
+    work: WakeUps,
     buffer: Buffer,
     publishing: JoinSet<Report>,
     /// The IDs of published messages, which must be deleted.
@@ -110,7 +109,7 @@ impl<'a> Session<'a> {
             commits,
             link,
             tenants,
-            work: link.store.subscribe(),
+            work: link.store.subscribe(Topics::work(OUTBOX)),
             buffer: Buffer::default(),
             publishing: JoinSet::new(),
             published: Vec::new(),
@@ -164,7 +163,7 @@ impl<'a> Session<'a> {
                     biased;
                     Some(report) = self.publishing.join_next() => self.finish(report, stop).await?,
                     () = stop.cancelled(), if !is_stopping => {}
-                    Ok(()) = self.work.changed(), if !is_stopping => self.notified(),
+                    _woken = self.work.next(), if !is_stopping => self.notified(),
                     () = may_have_work => {}
                 }
             }
@@ -181,8 +180,7 @@ impl<'a> Session<'a> {
             return None;
         }
         let now = self.link.env.now();
-        if self.work.has_changed().unwrap_or(false) {
-            self.work.mark_unchanged();
+        if !self.work.take().is_empty() {
             self.notified();
         }
         if now >= self.next_poll {
@@ -215,12 +213,13 @@ impl<'a> Session<'a> {
         if let Read::Key(read) = &read {
             query.max = read.max;
         }
+        query.max_bytes = PAGE_BYTES;
         let start = self.link.env.now();
         let page = GuardedStore::messages_to_publish(&*self.link.store, &query).await;
         let Some(mut page) = self.check(self.reads.clone(), page).await else { return };
         let now = self.link.env.now();
         let last_id = page.last().map_or(query.after, |queued| queued.message.id);
-        let is_full = page.len() == query.max;
+        let is_full = query.is_full(&page);
         self.adapt_page(&page);
         let batches = match read {
             Read::Scan => {
@@ -243,7 +242,13 @@ impl<'a> Session<'a> {
                 page.retain(|queued| queued.message.id <= self.last_id);
                 self.buffer.add(page, now)
             }
-            Read::Key(read) => self.buffer.add_of_key(read, page, now).into_iter().collect(),
+            Read::Key(mut read) => {
+                // The buffer takes a shorter page for the last one.
+                if is_full {
+                    read.max = page.len();
+                }
+                self.buffer.add_of_key(read, page, now).into_iter().collect()
+            }
         };
         batches.into_iter().for_each(|batch| self.publish(batch));
     }
@@ -251,7 +256,7 @@ impl<'a> Session<'a> {
     fn adapt_page(&mut self, page: &[QueuedMessage]) {
         let bytes: usize = page.iter().map(|queued| queued.message.data.len()).sum();
         if let Some(average) = bytes.checked_div(page.len()) {
-            self.page = (MAX_PAGE_BYTES / average.max(1)).min(2 * self.page).clamp(1, MAX_PAGE);
+            self.page = (PAGE_BYTES / average.max(1)).min(2 * self.page).clamp(1, MAX_PAGE);
         }
     }
 

@@ -173,6 +173,7 @@ pub use self::{client::within_handler, format::InputFingerprint, worker::StepCom
 pub(crate) use self::{
     client::{Descendant, Roots},
     engine::{Command, Ruling, judge},
+    format::upgrade,
     worker::SagaWatch,
 };
 pub use self::{

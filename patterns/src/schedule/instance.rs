@@ -21,7 +21,7 @@ use crate::{
     background::Backoff,
     consumer::PauseSwitch,
     store::{
-        Changes, Item, ItemQuery, PRESENCE_INTERVAL, Reporter, Tenant, kinds::SCHEDULE,
+        Changes, Item, ItemQuery, PRESENCE_INTERVAL, Reporter, Tenant, Topics, kinds::SCHEDULE,
         needs_polling,
     },
 };
@@ -68,12 +68,12 @@ impl Instance {
 
     pub(super) async fn run(&mut self, stop: &CancellationToken) {
         let (store, pause) = (Arc::clone(&self.shared.clients.store), self.pause.clone());
-        // A busy database notifies of each message, so only a store that is not polled is followed.
-        let (mut changes, is_polled) = (store.subscribe(), needs_polling(&*store));
+        // A busy database has a wake-up for each message, so only a store that is not polled is followed.
+        let (mut changes, is_polled) = (store.subscribe(Topics::WORK), needs_polling(&*store));
         let reporter = Reporter::new(&store, "schedules not available");
         let (board, mut backoff) = (reporter.board(), STORE_BACKOFF);
         while !stop.is_cancelled() {
-            changes.mark_unchanged();
+            changes.take();
             let is_paused = pause.is_paused();
             // Before the pass, so that no change is missed.
             let seen = stop.run_until_cancelled(board.versions(SCHEDULE)).await.flatten();
@@ -95,7 +95,7 @@ impl Instance {
                 () = stop.cancelled() => {}
                 () = sleep(wait) => {}
                 () = changed, if is_polled => {}
-                Ok(()) = changes.changed(), if !is_polled => {}
+                _woken = changes.next(), if !is_polled => {}
                 () = pause.unpaused(), if is_paused => {}
             }
         }

@@ -5,7 +5,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, Error, ErrorKind, MAX_DELAY, Result};
 use uuid::Uuid;
 
-use super::{EventRecord, Lane, Tenant, step_saves};
+use super::{EventRecord, IndexKeys, Lane, Tenant, step_saves};
 use crate::background::{CommitCount, turn::allow_effect};
 
 /// The maximum size of a key, of a kind, and of the name of a journal. An index row of PostgreSQL has at most 2,704 bytes.
@@ -92,6 +92,9 @@ pub struct ItemChange {
     pub owner: Option<Uuid>,
     /// The lane in which [`Store::claim_in`](super::Store::claim_in) finds the item. Default: the item stays in its lane.
     pub lane: Option<Lane>,
+    /// The keys by which [`Store::search`](super::Store::search) finds the item. They replace all of its earlier ones. Claims and
+    /// renewals keep them. Default: none.
+    pub index_keys: IndexKeys,
 }
 
 impl ItemChange {
@@ -103,7 +106,8 @@ impl ItemChange {
     /// Deletes an item.
     pub fn delete(kind: impl Into<String>, key: impl Into<String>) -> Self {
         let (kind, key, expected) = (kind.into(), key.into(), Expected::Any);
-        Self { kind, key, expected, data: None, due: None, owner: None, lane: None }
+        let index_keys = IndexKeys::default();
+        Self { kind, key, expected, data: None, due: None, owner: None, lane: None, index_keys }
     }
 
     /// Sets the [expected](Self::expected) version. Default: [`Expected::Any`].
@@ -144,6 +148,13 @@ impl ItemChange {
     #[must_use]
     pub const fn owned_by(mut self, owner: Uuid) -> Self {
         self.owner = Some(owner);
+        self
+    }
+
+    /// Sets [`index_keys`](Self::index_keys).
+    #[must_use]
+    pub fn indexed_by(mut self, keys: IndexKeys) -> Self {
+        self.index_keys = keys;
         self
     }
 
@@ -340,14 +351,6 @@ impl Changes {
             }
             envelope.message.check("commit")
         })
-    }
-
-    /// Whether a commit at the time `now` notifies the [subscribers](super::Store::subscribe) of a store.
-    #[must_use]
-    pub fn creates_work(&self, now: DateTime<Utc>) -> bool {
-        let is_due =
-            |item: &ItemChange| item.owner.is_none() && item.due.is_some_and(|due| due <= now);
-        !self.messages.is_empty() || !self.events.is_empty() || self.items.iter().any(is_due)
     }
 }
 

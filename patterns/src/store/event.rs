@@ -5,7 +5,13 @@ use chrono::{DateTime, Utc};
 use postrider_core::Result;
 use uuid::Uuid;
 
-use super::changes::conflict;
+use super::{changes::conflict, pages};
+
+/// Returns the category of a stream: its name up to and including the first slash. It is empty if there is no slash.
+#[must_use]
+pub fn category_of(stream: &str) -> &str {
+    stream.find('/').map_or("", |slash| &stream[..=slash])
+}
 
 /// An event of a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +31,8 @@ pub struct EventRecord {
     pub time: DateTime<Utc>,
     /// The contents.
     pub data: Bytes,
+    /// The encoded [origin](crate::event_sourcing::Origin). A query returns it only [on request](EventQuery::needs_origins).
+    pub origin: Option<Bytes>,
 }
 
 impl EventRecord {
@@ -89,13 +97,28 @@ pub struct EventQuery {
     pub newest_first: bool,
     /// The maximum number of events.
     pub max: usize,
+    /// The page ends with the event that brings the size of its data to this many bytes. Default: no limit.
+    pub max_bytes: usize,
+    /// For a query without a stream: the different [categories](category_of) of the events. Its time must not depend on the number
+    /// of other events. Default: empty, which selects all.
+    pub categories: Vec<String>,
+    /// Whether the events need their [origins](EventRecord::origin). Default: false.
+    pub needs_origins: bool,
 }
 
 impl EventQuery {
     /// Selects the first `max` events of the store.
     #[must_use]
     pub const fn all(max: usize) -> Self {
-        Self { stream: None, after: 0, newest_first: false, max }
+        Self {
+            stream: None,
+            after: 0,
+            newest_first: false,
+            max,
+            max_bytes: usize::MAX,
+            categories: Vec::new(),
+            needs_origins: false,
+        }
     }
 
     /// Selects the first `max` events of a stream.
@@ -108,6 +131,26 @@ impl EventQuery {
     pub const fn with_after(mut self, after: u64) -> Self {
         self.after = after;
         self
+    }
+
+    /// Sets [`categories`](Self::categories).
+    #[must_use]
+    pub fn in_categories(mut self, categories: impl Into<Vec<String>>) -> Self {
+        self.categories = categories.into();
+        self
+    }
+
+    /// Limits the page to about 4 MiB; see [`max_bytes`](Self::max_bytes).
+    #[must_use]
+    pub const fn limited(mut self) -> Self {
+        self.max_bytes = pages::PAGE_BYTES;
+        self
+    }
+
+    /// Whether a page has reached a limit of this query, so that more events may follow.
+    #[must_use]
+    pub fn is_full(&self, page: &[StoredEvent]) -> bool {
+        pages::is_full(page.iter().map(|event| event.data.len()), self.max, self.max_bytes)
     }
 
     /// Sets [`newest_first`](Self::newest_first).

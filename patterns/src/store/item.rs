@@ -2,8 +2,6 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::SagaGroup;
-
 /// A stored item.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::exhaustive_structs)] // Stores create it.
@@ -36,8 +34,13 @@ pub struct ItemQuery {
     pub skip: usize,
     /// The maximum number of items.
     pub max: usize,
-    /// Only sagas of this group are needed. A store may ignore it, but such queries then read all sagas. Default: none.
-    pub saga_group: Option<SagaGroup>,
+    /// The page ends with the item that brings the size of its data to this many bytes. Default: no limit.
+    pub max_bytes: usize,
+    /// Whether the items must have any owner. Such a query sorts all items that have one. Default: false.
+    pub has_owner: bool,
+    /// Selects the items that are due from this time on, in the order of their due times. [`after`](Self::after) then only
+    /// applies to the items that are due at this very time, and the prefix and the owner have no effect. Default: none.
+    pub due_from: Option<DateTime<Utc>>,
 }
 
 impl ItemQuery {
@@ -50,7 +53,9 @@ impl ItemQuery {
             owner: None,
             skip: 0,
             max,
-            saga_group: None,
+            max_bytes: usize::MAX,
+            has_owner: false,
+            due_from: None,
         }
     }
 
@@ -75,11 +80,16 @@ impl ItemQuery {
         self
     }
 
-    /// Sets [`saga_group`](Self::saga_group).
+    /// Selects all items with a due time, in the order of that time; see [`due_from`](Self::due_from).
     #[must_use]
-    pub const fn in_saga_group(mut self, group: SagaGroup) -> Self {
-        self.saga_group = Some(group);
+    pub const fn by_due_time(mut self) -> Self {
+        self.due_from = Some(DateTime::<Utc>::MIN_UTC);
         self
+    }
+
+    /// Whether a page has reached a limit of this query, so that more items may follow.
+    pub(crate) fn is_full(&self, page: &[Item]) -> bool {
+        super::pages::is_full(page.iter().map(|item| item.data.len()), self.max, self.max_bytes)
     }
 
     /// Sets [`skip`](Self::skip).

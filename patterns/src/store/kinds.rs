@@ -9,9 +9,6 @@ pub(crate) const SAGA: &str = "saga";
 /// Finished sagas. They are due when they must be deleted.
 pub(crate) const FINISHED_SAGA: &str = "finished_saga";
 
-/// The trace context with which a saga was started, by its ID. It is due when its cleanup should look for the saga.
-pub(crate) const SAGA_TRACE: &str = "postrider.saga_trace";
-
 /// The failed attempts of a step or undo, by the run ID of the saga and the step. They are due when they must be checked.
 pub(crate) const FAILED_ATTEMPTS: &str = "postrider.failed_attempts";
 
@@ -34,7 +31,7 @@ pub(crate) const SAGA_RECEIPT: &str = "postrider.saga_receipt";
 /// The state of each idempotency key. It is due when it must be deleted.
 pub(crate) const IDEMPOTENCY_KEY: &str = "idempotency_key";
 
-/// The status and result of a stored task, by its ID. It is due when it must be deleted, or in a century while it waits long.
+/// The status and result of a stored task, by its ID. It is due when it must be deleted.
 pub(crate) const TASK: &str = "postrider.task";
 
 /// The messages of stored tasks that are being submitted or changed. It is due if their submitter has crashed, or when the quiet time of
@@ -53,12 +50,11 @@ pub(crate) const LINE_HEAD: &str = "postrider.line_head";
 /// Due when a relay should look at a line. The key is the line and a hash of the ID of a command.
 pub(crate) const LINE_CHECK: &str = "postrider.line_check";
 
-/// The last stored task with a unique key, by a hash of the key. It is due when it must be deleted.
+/// The last stored task with a unique key, by a hash of the key. It is due when no task may need it any more.
 pub(crate) const TASK_KEY: &str = "postrider.task_key";
 
-/// Lets a [`TASK_KEY`] be deleted as soon as no task needs it, under the same key. A due key is deleted without a look at its
-/// task, so the key itself is due only when no task can need it.
-pub(crate) const TASK_KEY_END: &str = "postrider.task_key_end";
+/// The message of a submission that has joined a running task, by a hash of the task. It is due when it must be deleted.
+pub(crate) const TASK_SPARE: &str = "postrider.task_spare";
 
 /// The stored tasks that a worker runs, by its ID. It is due when it must be deleted.
 pub(crate) const TASK_WORKER: &str = "postrider.task_worker";
@@ -92,9 +88,6 @@ pub(crate) const SCHEDULER: &str = "postrider.scheduler";
 
 /// Snapshots of entities, by the name of their stream.
 pub(crate) const SNAPSHOT: &str = "snapshot";
-
-/// The cause and the metadata of an event, by a hash of its stream and its version.
-pub(crate) const EVENT_ORIGIN: &str = "postrider.event_origin";
 
 /// What a projection of one type of entity writes, by its name.
 pub(crate) const PROJECTION_DEFINITION: &str = "postrider.projection_definition";
@@ -158,6 +151,8 @@ pub(crate) const PROBE: &str = "postrider.probe";
 
 /// The last restore that an operator has declared.
 pub(crate) const RESTORE: &str = "postrider.restore";
+/// One item with an empty key, from a migration until the records of an earlier format have been rewritten.
+pub(crate) const UPGRADE: &str = "postrider.upgrade";
 /// A change by an operator, once by its time and once for each subject. It is due when it must be deleted.
 pub(crate) const CHANGE: &str = "postrider.change";
 /// The wrapped key of a subject or the mark of its erasure, by a hash of the subject.

@@ -41,6 +41,8 @@ pub struct OutboxQuery {
     pub after: u64,
     /// The maximum number of messages.
     pub max: usize,
+    /// The page ends with the message that brings the size of its data to this many bytes. Default: no limit.
+    pub max_bytes: usize,
 }
 
 impl OutboxQuery {
@@ -52,7 +54,14 @@ impl OutboxQuery {
     /// Selects the first `max` messages of all tenants.
     #[must_use]
     pub const fn all(max: usize) -> Self {
-        Self { tenants: None, key: None, except_keys: Vec::new(), after: 0, max }
+        Self {
+            tenants: None,
+            key: None,
+            except_keys: Vec::new(),
+            after: 0,
+            max,
+            max_bytes: usize::MAX,
+        }
     }
 
     /// Sets [`key`](Self::key).
@@ -74,6 +83,12 @@ impl OutboxQuery {
     pub const fn with_after(mut self, id: u64) -> Self {
         self.after = id;
         self
+    }
+
+    /// Whether a page has reached a limit of this query, so that more messages may follow.
+    pub(crate) fn is_full(&self, page: &[QueuedMessage]) -> bool {
+        let sizes = page.iter().map(|queued| queued.message.data.len());
+        super::pages::is_full(sizes, self.max, self.max_bytes)
     }
 
     pub(super) fn selects(&self, tenant: &Tenant, key: &str) -> bool {

@@ -7,7 +7,8 @@
 //! - **Journals** are append-only lists of entries. Each entry has a number, so that only one of two concurrent writers
 //!   succeeds.
 //! - **Items** have a kind, a key and a version. An item with a due time is work for
-//!   [`Store::claim_in`]: it returns items that are due, and each of them to one caller only.
+//!   [`Store::claim_in`]: it returns items that are due, and each of them to one caller only. An item can also have
+//!   [index keys](IndexKeys), by which [`Store::search`] finds it.
 //! - **Messages** wait in the outbox until an [`OutboxRelay`](crate::OutboxRelay) has published them.
 //!
 //! # Example
@@ -43,6 +44,8 @@ mod envelope;
 mod event;
 mod finder;
 mod in_memory;
+mod index;
+mod index_key;
 mod item;
 pub(crate) mod kinds;
 mod lease;
@@ -52,8 +55,7 @@ mod outbox_backlog;
 mod outlook;
 mod pages;
 mod restore;
-mod saga_group;
-mod search;
+
 mod stall;
 pub(crate) mod step_saves;
 mod stranded;
@@ -62,6 +64,7 @@ mod tally;
 mod tenant;
 mod tenants;
 mod unattended;
+mod wake_ups;
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};
 
@@ -69,7 +72,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result, recording::DatabaseId};
-use tokio::sync::watch;
+
 use uuid::Uuid;
 
 // For the test that breaks each kind.
@@ -81,13 +84,10 @@ pub(crate) use self::duty::{TaskPlace, task_places};
 pub use self::kinds::{LINED_COMMAND, PARKED_TASK, RESUMED_TASK, TASK_DISPATCH};
 // For the console.
 #[doc(hidden)]
-pub use self::{
-    finder::{has_indexes, is_cursor},
-    tally::MANY,
-};
+pub use self::{finder::is_cursor, tally::MANY};
 // For the stores of this project.
 #[doc(hidden)]
-pub use self::search::{Position, Selection};
+pub use self::wake_ups::Pace;
 // For the claims of the SQLite store.
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
@@ -97,31 +97,33 @@ pub use self::{
     admission::TenantScope,
     changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
     envelope::encode_envelope,
-    event::{EventQuery, EventRecord, StoredEvent, check_stream},
+    event::{EventQuery, EventRecord, StoredEvent, category_of, check_stream},
     in_memory::InMemoryStore,
+    index::{INDEXES, IndexKeys, Indexed, ItemSearch, MAX_INDEX_KEY_BYTES, Position},
     item::{Item, ItemQuery},
     message::{OutboxMessage, OutboxQuery, QueuedMessage},
-    outlook::{Outlook, OutlookQuery},
+    outlook::{Mark, Outlook, OutlookQuery},
+    pages::within_bytes,
     restore::{Restore, Restored},
-    saga_group::SagaGroup,
-    search::ItemSearch,
     tenant::{Backlog, Lane, Tenant},
     tenants::{TenantInfo, Tenants},
+    wake_ups::{Subscribers, Topics, WakeUps},
 };
 pub(crate) use self::{
     admission::{Use, admit},
     changes::BATCH,
     clock::{is_ahead, with_clock_of},
-    duty::{Alarms, Board, Duty, Next, Reporter, Trouble},
+    duty::{Alarms, Board, Duty, Known, Next, Reporter, Trouble, known},
     envelope::{decode, decode_envelope, encode},
-    finder::{Finder, read_cursor, write_cursor},
+    finder::{Entry, Finder, MAX_SORTED, Range},
+    index_key::{IndexKey, PART},
     lease::Lease,
     outbox_backlog::outbox_backlog,
-    pages::{Pages, Scan, visit_items},
+    pages::{PAGE_BYTES, Pages, Scan, visit_items},
     stall::{lease_holds_until, leases_end},
     step_saves::Aftermath,
     stranded::stranded,
-    tally::{Counting, sagas_up_to_many},
+    tally::Counting,
     tenants::{ABSENT_AFTER, PRESENCE_INTERVAL, Presence},
     unattended::{has_run_time_scheduler, with_run_time_schedules, without_worker},
 };
@@ -131,7 +133,7 @@ pub use crate::background::stalls::mark_call;
 /// The [poll interval](Store::poll_interval) of the stores for SQLite and PostgreSQL.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Whether other processes can change the store without a notification. Otherwise it is in the memory of this one.
+/// Whether other processes can change the store without a wake-up. Otherwise it is in the memory of this one.
 pub(crate) fn needs_polling(store: &dyn Store) -> bool {
     store.poll_interval(kinds::OUTBOX) != Duration::MAX
 }
@@ -185,7 +187,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>>;
 
-    /// Returns items in the order of their keys.
+    /// Returns items in the order of their keys, or of their [due times](ItemQuery::due_from).
     ///
     /// # Errors
     ///
@@ -261,20 +263,21 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>>;
 
-    /// Answers a search from an index, or returns `None` if the store has none. Patterns then read the [`items`](Self::items),
-    /// which takes longer the more there are.
+    /// Returns the items in a range of an index, in the order of their [positions](Position). Its time must not depend on the
+    /// number of other items.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>>;
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>>;
 
-    /// Counts the sagas of a group in each lane. The kind is `saga` or `finished_saga`. Returns them in any order.
+    /// Counts the items that a [`search`](Self::search) without a limit of bytes would return, in each lane. Returns the counts
+    /// in any order.
     ///
     /// # Errors
     ///
     /// If the store is unavailable.
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>>;
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>>;
 
     /// Gives the messages and items of `from` to `to` in one transaction, and returns their number. Versions of items do not
     /// change. If `from` is no tenant, only items of the kind `saga` are moved with the messages, because most others
@@ -285,7 +288,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64>;
 
-    /// Returns for each query whether there is work, without changing any item. A process that is idle makes only this call
+    /// Returns for each query whether there is work, or its [mark](Mark), without changing any item. A process that is idle makes only this call
     /// in each [poll interval](Self::poll_interval), so it should not become slower with the number of items.
     ///
     /// # Errors
@@ -293,12 +296,13 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// If the store is unavailable.
     async fn outlook(&self, queries: &[OutlookQuery]) -> Result<Vec<Outlook>>;
 
-    /// Notifies of commits that have added messages or events, or items that are due and have no owner. Commits of other processes
-    /// may be missing, so callers also look for work from time to time.
-    fn subscribe(&self) -> watch::Receiver<()>;
+    /// Returns a receiver that is woken after each commit with one of these [topics](Topics::of).
+    ///
+    /// A store must report its own commits. It should report those of other processes, but may miss some, because callers also poll.
+    fn subscribe(&self, topics: Topics) -> WakeUps;
 
     /// Returns when to look for due items of this kind, or for messages if it is `outbox`, or for events if it is `events`, unless
-    /// the store sends a notification earlier. [`POLL_INTERVAL`] suits a store that other processes can change.
+    /// a wake-up comes earlier. [`POLL_INTERVAL`] suits a store that other processes can change.
     fn poll_interval(&self, kind: &str) -> Duration;
 
     /// Returns the current time of the database server without I/O, or `None` if there is no server.

@@ -7,7 +7,7 @@ use postrider_core::Result;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
-    ABSENT_AFTER, Finder, Item, ItemQuery, Lane, Store, Tenant, TenantInfo,
+    ABSENT_AFTER, Item, ItemQuery, Lane, Scan, Store, Tenant, TenantInfo,
     kinds::{LIMIT_LINE, SCHEDULER},
 };
 
@@ -47,18 +47,20 @@ pub(super) async fn with_late_tasks(
     now: DateTime<Utc>,
     suffice: impl Fn(&BTreeSet<Lane>) -> bool + Send,
 ) -> Result<BTreeSet<Lane>> {
-    let (mut finder, mut lanes) = (Finder::due_from(LIMIT_LINE, None), BTreeSet::new());
+    let mut pages = Scan::of(ItemQuery::new(LIMIT_LINE, 0).by_due_time());
+    let mut lanes = BTreeSet::new();
     let is_late = |line: &Item| line.due.is_some_and(|due| due < now - ABSENT_AFTER);
-    while !finder.has_ended() && !suffice(&lanes) {
-        let page = finder.next(store).await?;
+    while !suffice(&lanes)
+        && let Some(page) = pages.next(store).await?
+    {
         // The key of a line ends with its queue.
         let mut queues = BTreeSet::new();
-        for (index, (_, line)) in page.iter().enumerate() {
+        for (index, line) in page.iter().enumerate() {
             if is_late(line) && (queues.insert(line.key.rsplit('.').next()) || index < SAMPLES) {
                 lanes.insert(store.lane(LIMIT_LINE, &line.key).await?);
             }
         }
-        if !finder.is_scanning() && page.last().is_none_or(|(_, line)| !is_late(line)) {
+        if page.last().is_none_or(|line| !is_late(line)) {
             break;
         }
     }

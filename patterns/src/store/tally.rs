@@ -10,9 +10,8 @@ use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Backlog, Changes, ItemChange, ItemSearch, Lane, SagaGroup, Selection, Store, Tenant, decode,
-    encode, is_ahead,
-    kinds::{SAGA, TALLY},
+    Backlog, Changes, ItemChange, Lane, Range, Store, Tenant, decode, encode, is_ahead,
+    kinds::TALLY,
 };
 
 /// A count above this number may stand for any larger one.
@@ -61,21 +60,25 @@ impl Counting {
         Ok(lanes)
     }
 
-    /// Counts the stuck sagas in each lane. [`UpToMany`](Self::UpToMany) may put them all into the default lane.
-    pub(crate) async fn stuck_sagas(self, store: &dyn Store) -> Result<Vec<Backlog>> {
-        const KEY: &str = "stuck";
-        let exact = || store.count_sagas(SAGA, SagaGroup::Stuck);
+    /// Counts the items of a range in each lane. `name` is the key of its stored count.
+    pub(crate) async fn range(
+        self,
+        store: &dyn Store,
+        name: &str,
+        range: &Range,
+    ) -> Result<Vec<Backlog>> {
+        let count = async |max| store.count_range(&range.search(max)).await;
+        let is_many = |lanes: &[Backlog]| lanes.iter().map(|it| it.count).sum::<u64>() > MANY;
         if self == Self::Exact {
-            return exact().await;
+            return count(usize::MAX).await;
         }
-        match sagas_up_to_many(store, SAGA, SagaGroup::Stuck).await? {
-            Some(0) => Ok(Vec::new()),
-            None | Some(..=MANY) => exact().await,
-            Some(count) if self == Self::UpToMany => Ok(vec![Backlog::new(Lane::default(), count)]),
-            Some(_) => match self.stored(store, KEY).await? {
-                stored if stored.iter().map(|it| it.count).sum::<u64>() > MANY => Ok(stored),
-                _ => Ok(share(store, KEY, exact().await?).await),
-            },
+        let first = count(MANY as usize + 1).await?;
+        if self == Self::UpToMany || !is_many(&first) {
+            return Ok(first);
+        }
+        match self.stored(store, name).await? {
+            stored if is_many(&stored) => Ok(stored),
+            _ => Ok(share(store, name, count(usize::MAX).await?).await),
         }
     }
 
@@ -107,15 +110,4 @@ async fn share(store: &dyn Store, key: &str, counted: Vec<Backlog>) -> Vec<Backl
             store.commit(Changes::new().item(ItemChange::put(TALLY, key, data))).await;
     }
     counted
-}
-
-/// Counts the sagas of a group up to one more than [`MANY`]. Returns `None` if the store has no index for that.
-pub(crate) async fn sagas_up_to_many(
-    store: &dyn Store,
-    kind: &'static str,
-    group: SagaGroup,
-) -> Result<Option<u64>> {
-    let search = ItemSearch::new(kind, Selection::Newest(group.letter()), MANY as usize + 1);
-    let found = store.search(&ItemSearch { is_for_counting: true, ..search }).await?;
-    Ok(found.map(|items| items.len() as u64))
 }

@@ -118,7 +118,7 @@ pub use stored::{
 };
 pub(crate) use stored::{
     Form, HeldLine, Lines, Merger, dispatched_envelopes, lined_envelope, oldest_unmerged,
-    step_task, unattended_since, unmerged_envelope, visit_waiting, waiting_commands,
+    step_task, unattended_since, unmerged_envelope, upgrade, visit_waiting, waiting_commands,
 };
 #[doc(hidden)]
 pub use stored::{TaskCount, queue_of_lane};

@@ -62,6 +62,8 @@ pub struct SubmitOptions {
     pub id: Option<String>,
     /// Whether a kept command may pass the others of its entity; see [`unordered`](Self::unordered). Default: false.
     pub is_unordered: bool,
+    /// Tag of the task; see [`with_tag`](Self::with_tag). Default: [that of its type](Task::declared_tag).
+    pub tag: Option<String>,
     pub(super) merge: Option<Merge>,
     ignores_declared_key: bool,
     /// The oldest name of the task's type, so that its keys survive a rename.
@@ -262,7 +264,11 @@ impl SubmitOptions {
     pub(crate) fn of<T: Task>(mut self) -> Self {
         self.first_name = T::FORMER_NAMES.first().copied();
         self.priority = self.priority.or(T::TASK_PRIORITY);
-        if T::IS_STORED && self.retention.is_none() { self.stored() } else { self }
+        if (T::IS_STORED || self.tag.is_some()) && self.retention.is_none() {
+            self.stored()
+        } else {
+            self
+        }
     }
 
     /// The keys that are checked at a submission need to read the store.
@@ -284,6 +290,16 @@ impl SubmitOptions {
     pub fn caused_by(mut self, context: &Context) -> Self {
         self.cause = Some(context.clone());
         self
+    }
+
+    /// Sets a tag, such as a customer or an order number, by which [`TaskQuery::with_tag`](super::TaskQuery::with_tag), the command
+    /// line and the console find the task. The task is then [stored](Self::stored).
+    ///
+    /// A task has one tag, which never changes. It is readable in the store and in the message, so it should not be personal data.
+    #[must_use]
+    pub fn with_tag(mut self, tag: impl std::fmt::Display) -> Self {
+        self.tag = Some(tag.to_string());
+        if self.retention.is_none() { self.stored() } else { self }
     }
 
     /// Adds a [header](Self::headers).

@@ -382,6 +382,12 @@ impl Inner {
         let (id, mut envelope) =
             self.named_envelope(id, T::QUEUE, T::TYPE.into(), task, options)?;
         version::header::write(&mut envelope.message.headers, T::PARAMS_VERSION);
+        if options.retention.is_some()
+            && options.tag.is_none()
+            && let Some(tag) = task.declared_tag()
+        {
+            envelope.message.headers.set(headers::TAG, tag);
+        }
         Ok((id, envelope))
     }
 
@@ -433,6 +439,9 @@ impl Inner {
         }
         if let Some(retention) = options.retention {
             stored::mark(&mut message, retention);
+        }
+        if let Some(tag) = &options.tag {
+            message.headers.set(headers::TAG, tag.clone());
         }
         match &options.cause {
             Some(context) => context.mark_caused(&mut message),

@@ -79,6 +79,12 @@ pub trait Task: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn declared_key(&self) -> Option<TaskKey> {
         None
     }
+
+    /// Returns the [tag](crate::SubmitOptions::with_tag) of this task, for a submission that is stored and has none of its own.
+    /// Default: none. A step of a saga then has the tag of its saga.
+    fn declared_tag(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The unique key that a task [declares](Task::declared_key). Tasks of different types never share one.

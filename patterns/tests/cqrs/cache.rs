@@ -70,6 +70,7 @@ async fn append(store: &Arc<dyn Store>, stream: &str, version: u64) {
         type_version: 1,
         time: env.timestamp(),
         data: Bytes::new(),
+        origin: None,
     };
     store.commit(Changes::new().event(event)).await.unwrap();
 }

@@ -108,6 +108,7 @@ fn record(version: u64, event_type: &str, type_version: u32, data: &'static str)
         type_version,
         time: DateTime::UNIX_EPOCH,
         data: data.into(),
+        origin: None,
     }
 }
 

@@ -55,6 +55,7 @@ async fn add(store: &dyn Store, version: u64, event_type: &str, data: &str) {
         type_version: 1,
         time: DateTime::UNIX_EPOCH,
         data: data.to_owned().into(),
+        origin: None,
     };
     store.commit(Changes::new().event(event)).await.unwrap();
 }

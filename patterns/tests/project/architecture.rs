@@ -14,7 +14,7 @@ const LAYERS: [&[&str]; 11] = [
     &["cqrs", "event_sourcing", "routing", "saga"],
     &["schedule"],
     &["service"],
-    &["operations"],
+    &["operations", "upgrade"],
 ];
 
 /// The modules of `saga`, from the lowest to the highest.

@@ -5,12 +5,12 @@ use std::{
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_patterns::store::{Subscribers, Topics, WakeUps};
 use postrider_patterns::{
     Changes, Store,
     store::{InMemoryStore, Item},
 };
 use postrider_testkit::hooks::{Call, Claim, HookedStore, Hooks};
-use tokio::sync::watch;
 
 /// A store that can be down, and can lose its last commits as in a failover to a lagging standby.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ impl Hooks for Database {
         self.state().last_disk_full
     }
 
-    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
-        watch::Sender::default().subscribe()
+    fn subscribe(&self, _: &dyn Store, topics: Topics) -> WakeUps {
+        Subscribers::default().subscribe(topics)
     }
 }

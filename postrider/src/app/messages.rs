@@ -211,6 +211,9 @@ impl Postrider {
         {
             options = options.with_metadata(metadata)?;
         }
+        if let Some(entity_type) = C::ENTITY_TYPE.filter(|_| options.tag.is_none()) {
+            options = options.with_tag(format_args!("{entity_type}/{aggregate_id}"));
+        }
         Ok(self.caused(options).with_header(headers::AGGREGATE_ID, aggregate_id.to_owned()))
     }
 

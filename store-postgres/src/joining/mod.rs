@@ -2,16 +2,18 @@
 
 #[cfg(feature = "diesel-async010")]
 mod diesel_async010;
+mod ends;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
 
 use std::sync::Mutex;
 
 use postrider_core::{Error, ErrorKind, Result, sync::lock};
-use postrider_patterns::store::Changes;
+use postrider_patterns::store::{Changes, Store, Topics};
 use postrider_postgres::Failure;
 use tokio_postgres::error::SqlState;
 
+pub(crate) use self::ends::Ends;
 use crate::{PostgresStore, to_json};
 
 /// Names a database and its running server. A restored copy can have the same name and tables.
@@ -56,10 +58,13 @@ trait Driver: Send {
 
 impl PostgresStore {
     async fn apply_by(&self, driver: &mut impl Driver, changes: &Changes) -> Result<()> {
+        let topics = Topics::of(changes, self.timestamp());
         let changes = to_json(changes)?.to_string();
         let commit = self.database.schema.rewrite("postrider.commit($1::text::jsonb)");
+        // It returns the ID of the transaction, which has none before its first write, or else the name of another database.
         let sql = format!(
-            "select it, case when it = $2 then {commit}::text end from (select {IDENTITY} as it) identity"
+            "select case when name = $2 then concat({commit}, pg_current_xact_id_if_assigned()) else name end as it
+            from (select {IDENTITY} as name) identity"
         );
         let known = lock(&self.identity.0).clone();
         let mut own = match known {
@@ -70,7 +75,10 @@ impl PostgresStore {
         loop {
             let found = driver.text(&sql, [&changes, &own]).await;
             let found = found.map_err(|refusal| refusal.explain(&own))?;
-            if found == own {
+            if found.bytes().all(|byte| byte.is_ascii_digit()) {
+                if !found.is_empty() && !topics.is_empty() {
+                    self.ends.watch(found, topics);
+                }
                 return Ok(());
             }
             own = self.read_identity().await?;

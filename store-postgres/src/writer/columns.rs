@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use chrono::{DateTime, Datelike, SubsecRound, Utc};
-use postrider_patterns::store::{Append, EventRecord, Expected, ItemChange};
+use postrider_patterns::store::{Append, EventRecord, Expected, INDEXES, ItemChange};
 use postrider_postgres::Value;
 use uuid::Uuid;
 
@@ -22,6 +22,7 @@ pub(super) struct Columns<'a> {
     event_type_versions: Vec<i64>,
     event_times: Vec<DateTime<Utc>>,
     event_data: Vec<&'a [u8]>,
+    event_origins: Vec<Option<&'a [u8]>>,
     continued_journals: Vec<&'a str>,
     continued_numbers: Vec<i64>,
     entry_journals: Vec<&'a str>,
@@ -37,6 +38,7 @@ pub(super) struct Columns<'a> {
     item_owners: Vec<Option<Uuid>>,
     item_tenants: Vec<Option<&'a str>>,
     item_lanes: Vec<Option<&'a str>>,
+    index_keys: [Vec<Option<&'a [u8]>>; INDEXES],
     pub(super) message_keys: Vec<&'a str>,
     message_data: Vec<&'a [u8]>,
     message_tenants: Vec<&'a str>,
@@ -96,6 +98,7 @@ impl<'a> Columns<'a> {
         self.event_type_versions.push(event.type_version.into());
         self.event_times.push(time(event.time)?);
         self.event_data.push(&event.data);
+        self.event_origins.push(event.origin.as_deref());
         Some(())
     }
 
@@ -137,6 +140,9 @@ impl<'a> Columns<'a> {
             None => None,
         });
         self.item_owners.push(change.owner);
+        for (column, key) in self.index_keys.iter_mut().zip(change.index_keys.all()) {
+            column.push(key);
+        }
         self.item_tenants.push(lane.map(|(tenant, _)| tenant));
         self.item_lanes.push(lane.map(|(_, name)| name));
         Some(())
@@ -148,7 +154,7 @@ impl<'a> Columns<'a> {
     }
 
     /// In the order of the parameters.
-    pub(super) fn values(&self) -> [&dyn Value; 28] {
+    pub(super) fn values(&self) -> [&dyn Value; 34] {
         [
             &self.expected_streams,
             &self.expected_versions,
@@ -159,6 +165,7 @@ impl<'a> Columns<'a> {
             &self.event_type_versions,
             &self.event_times,
             &self.event_data,
+            &self.event_origins,
             &self.continued_journals,
             &self.continued_numbers,
             &self.entry_journals,
@@ -174,6 +181,11 @@ impl<'a> Columns<'a> {
             &self.item_owners,
             &self.item_tenants,
             &self.item_lanes,
+            &self.index_keys[0],
+            &self.index_keys[1],
+            &self.index_keys[2],
+            &self.index_keys[3],
+            &self.index_keys[4],
             &self.message_keys,
             &self.message_data,
             &self.message_tenants,

@@ -4,7 +4,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Env, Result};
+use postrider_core::Result;
 use postrider_patterns::store::{Changes, encode_envelope};
 use postrider_postgres::Failure;
 
@@ -26,7 +26,7 @@ pub(crate) struct Commit {
     pub(super) changes: Changes,
     /// The encoded envelope of each message.
     pub(super) envelopes: Vec<Vec<u8>>,
-    pub(super) creates_work: bool,
+
     /// The approximate size.
     pub(super) bytes: usize,
     keys: OnceLock<Vec<u64>>,
@@ -41,8 +41,8 @@ impl Commit {
             .chain(changes.appends.iter().map(|entry| &entry.data))
             .chain(changes.items.iter().filter_map(|item| item.data.as_ref()));
         let bytes = data.map(|data| data.len()).chain(envelopes.iter().map(Vec::len)).sum();
-        let creates_work = changes.creates_work(Env::system().timestamp());
-        Ok(Self { changes, envelopes, creates_work, bytes, keys: OnceLock::new() })
+
+        Ok(Self { changes, envelopes, bytes, keys: OnceLock::new() })
     }
 
     pub(super) fn locks_events(&self) -> bool {

@@ -9,10 +9,10 @@ use std::{iter, sync::Arc};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::store::Changes;
+use postrider_patterns::store::{Changes, Topics};
 use postrider_postgres::Failure;
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{mpsc, oneshot},
     task::yield_now,
     time::sleep_until,
 };
@@ -21,7 +21,7 @@ use self::{
     commit::{Commit, Group, Track},
     queue::{Ended, MAX_GROUP, MIN_BESIDE, Queue},
 };
-use crate::database::Database;
+use crate::{database::Database, wake_ups::Announcer};
 
 /// How many deleted messages cause a vacuum.
 const MAX_DELETED: usize = 50_000;
@@ -36,10 +36,9 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// `work` is notified of commits that create work.
-    pub(crate) fn start(database: Arc<Database>, work: watch::Sender<()>) -> Self {
+    pub(crate) fn start(database: Arc<Database>, announcer: Arc<Announcer>) -> Self {
         let (commits, received) = mpsc::channel(MAX_GROUP);
-        tokio::spawn(run(Arc::clone(&database), received, work));
+        tokio::spawn(run(Arc::clone(&database), received, announcer));
         Self { commits, database }
     }
 
@@ -62,7 +61,7 @@ impl Writer {
 async fn run(
     database: Arc<Database>,
     mut commits: mpsc::Receiver<(Commit, Reply)>,
-    work: watch::Sender<()>,
+    announcer: Arc<Announcer>,
 ) {
     let (mut queue, mut transactions) = (Queue::new(), FuturesUnordered::new());
     let (mut arrived, mut deleted) = (Vec::new(), 0);
@@ -82,7 +81,7 @@ async fn run(
                 let ended = queue.finish(&track, outcomes, Env::system().now());
                 deleted += ended.iter().map(|ended| ended.commit.changes.published.len()).sum::<usize>();
                 ended.iter().filter_map(|it| it.result.as_ref().err()).for_each(|it| database.note(it));
-                reply(ended, &work);
+                reply(ended, &database, &announcer);
                 gather(&mut commits, &mut arrived).await;
             }
             true = receive(&mut commits, &mut arrived, wanted), if has_room || wanted == 1 => {}
@@ -117,10 +116,11 @@ async fn gather<T>(commits: &mut mpsc::Receiver<T>, arrived: &mut Vec<T>) {
 }
 
 /// Returns the results to the callers, which may have stopped waiting.
-fn reply(ended: Vec<Ended<Reply>>, work: &watch::Sender<()>) {
-    if ended.iter().any(|ended| ended.commit.creates_work && ended.result.is_ok()) {
-        work.send_replace(());
-    }
+fn reply(ended: Vec<Ended<Reply>>, database: &Database, announcer: &Announcer) {
+    let now = database.clock().unwrap_or_else(|| Env::system().timestamp());
+    let committed = ended.iter().filter(|ended| ended.result.is_ok());
+    let topics = committed.map(|ended| Topics::of(&ended.commit.changes, now));
+    announcer.announce(topics.fold(Topics::default(), |all, topics| all | topics));
     for Ended { reply, result, .. } in ended {
         let _ = reply.send(result);
     }

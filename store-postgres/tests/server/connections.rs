@@ -238,6 +238,7 @@ fn random_changes(env: &Env, kinds: RangeInclusive<u64>) -> Changes {
             type_version: 1,
             time: DateTime::UNIX_EPOCH,
             data: random(1..=9).to_string().into(),
+            origin: None,
         }),
         2 => changes.expect_stream(name(), random(0..=1)),
         3 => changes.delete_journal(name()),

@@ -124,6 +124,7 @@ mod tag_own_postgres {
             type_version: 1,
             time: DateTime::UNIX_EPOCH,
             data: number.to_string().into(),
+            origin: None,
         });
         store.commit(events.fold(Changes::new(), Changes::event)).await.unwrap();
     }

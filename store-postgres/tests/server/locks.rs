@@ -34,6 +34,7 @@ fn event(stream: &str) -> Changes {
         type_version: 1,
         time,
         data,
+        origin: None,
     })
 }
 

@@ -3,7 +3,6 @@
 mod connections;
 mod crash;
 mod failover;
-mod indexes;
 mod locks;
 mod logs;
 mod own_pooler;

@@ -228,6 +228,7 @@ async fn erased_events_are_overwritten() {
         type_version: 1,
         time: env.timestamp(),
         data: format!("data of {stream}. ").repeat(size).into(),
+        origin: None,
     };
     // Enough to split pages, and some that need pages of their own.
     for (version, size) in (1..=30).zip([1, 10, 1_000].into_iter().cycle()) {

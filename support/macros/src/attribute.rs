@@ -37,13 +37,13 @@ impl Kind {
     fn options(self) -> Vec<&'static str> {
         let own: &[_] = match self {
             Self::Task => {
-                &["output", "stored", "queue", "priority", "unique", "unique_until_started"]
+                &["output", "stored", "queue", "priority", "unique", "unique_until_started", "tag"]
             }
             Self::Event => &["key"],
             Self::Request => &["service", "reply", "idempotent"],
             Self::Command => &["entity", "reply", "idempotent", "kept"],
             Self::Query => &["reply"],
-            Self::Saga => return vec!["output", "signals", "status"],
+            Self::Saga => return vec!["output", "signals", "status", "tag"],
             Self::Signal => return vec!["reply"],
         };
         [own, &["version", "earlier", "formerly", "encoding"]].concat()

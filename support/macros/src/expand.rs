@@ -25,10 +25,12 @@ impl Declaration {
             Kind::Saga => {
                 let (named, signals) =
                     (self.named(&quote!(Output), "output"), self.option("signals"));
+                let tag = self.tag();
                 let input = implement(
                     quote!(saga::SagaInput),
                     quote! {
                         #named
+                        #tag
                         #(const SIGNALS: ::core::option::Option<&'static [&'static str]> = ::core::option::Option::Some(&#signals);)*
                     },
                 );
@@ -80,6 +82,15 @@ impl Declaration {
         self.options.get(name).into_iter()
     }
 
+    fn tag(&self) -> TokenStream {
+        let tag = self.option("tag");
+        quote! {
+            #(fn declared_tag(&self) -> ::core::option::Option<::std::string::String> {
+                ::core::option::Option::Some(::postrider::work_queue::key_text(self, #tag))
+            })*
+        }
+    }
+
     fn type_or_unit(&self, option: &str) -> TokenStream {
         self.options.get(option).cloned().unwrap_or_else(|| quote!(()))
     }
@@ -108,7 +119,11 @@ impl Declaration {
 
     fn task(&self) -> TokenStream {
         let (name, queue, priority) = (&self.name, self.option("queue"), self.option("priority"));
-        let stored = self.option("stored").chain(self.option("unique_until_started")).take(1);
+        let stored = ["stored", "unique_until_started", "tag"]
+            .into_iter()
+            .flat_map(|it| self.option(it))
+            .take(1);
+        let tag = self.tag();
         let stored = stored.map(|_| quote!(true));
         let unique = self.option("unique").map(|key| (quote!(Unique), key));
         let until_started =
@@ -127,6 +142,7 @@ impl Declaration {
         quote! {
             const TYPE: &'static str = #name;
             const DECLARES_OUTPUT: bool = #has_output;
+            #tag
             #(const QUEUE: &'static str = #queue;)*
             #(const IS_STORED: bool = #stored;)*
             #(const TASK_PRIORITY: ::core::option::Option<u8> = ::core::option::Option::Some(#priority);)*

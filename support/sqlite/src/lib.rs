@@ -6,6 +6,7 @@
 #![allow(clippy::missing_errors_doc, reason = "all errors are those of SQLite")]
 
 mod access;
+mod bell;
 pub mod connection;
 mod error;
 mod file;
@@ -18,6 +19,7 @@ mod notes;
 mod owner;
 mod rescue;
 mod reserve;
+mod signals;
 mod stalls;
 mod thread;
 mod turns;
@@ -27,12 +29,14 @@ mod version;
 use postrider_core::{Env, sync::lock};
 
 pub use self::{
+    bell::{Bell, Listener},
     error::{explain, is_disk_full, is_gone},
     file::OpenFile,
     handle::{Handle, Turn},
     migrations::Migrations,
     owner::give_to_owner_of,
     reserve::Reserve,
+    signals::Signals,
     thread::Thread,
     url::{file_of, path_of},
     version::check_version,

@@ -14,11 +14,12 @@ use crate::{SECOND, identity::beside, lock, now, owner::give_to_owner_of};
 /// The file is opened again after this time, in case it was deleted.
 const REOPEN_AFTER: i64 = SECOND;
 
-/// The place of each note, counted in numbers. The last one can have any length.
+/// The place of each note, counted in numbers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Note {
     NextTurn = 0,
     Stalls = 2,
+    Signals = 256,
 }
 
 #[derive(Debug)]
@@ -38,13 +39,28 @@ impl Notes {
     /// Numbers that were never written are 0.
     pub(crate) fn read<const N: usize>(&self, note: Note) -> [i64; N] {
         let mut bytes = [[0; 8]; N];
-        let _none = self.access(note, false, |file| file.read(bytes.as_flattened_mut()).map(drop));
+        let _none =
+            self.access(note as usize, false, |file| file.read(bytes.as_flattened_mut()).map(drop));
         bytes.map(i64::from_le_bytes)
     }
 
     pub(crate) fn write<const N: usize>(&self, note: Note, numbers: [i64; N]) {
+        self.write_from(note, 0, numbers);
+    }
+
+    /// Leaves the first `skipped` numbers of the note as they are.
+    pub(crate) fn write_from<const N: usize>(&self, note: Note, skipped: usize, numbers: [i64; N]) {
         let bytes = numbers.map(i64::to_le_bytes);
-        let _lost = self.access(note, true, |file| file.write_all(bytes.as_flattened()));
+        let _lost =
+            self.access(note as usize + skipped, true, |file| file.write_all(bytes.as_flattened()));
+    }
+
+    pub(crate) fn create(&self) {
+        let _lost = self.access(0, true, |_| Ok(()));
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(crate) fn delete(&self) {
@@ -54,7 +70,7 @@ impl Notes {
 
     fn access(
         &self,
-        note: Note,
+        place: usize,
         may_create: bool,
         run: impl FnOnce(&mut File) -> io::Result<()>,
     ) -> io::Result<()> {
@@ -64,7 +80,7 @@ impl Notes {
             Some(open) => slot.insert(open),
             None => slot.insert((self.open(may_create)?, now)),
         };
-        file.seek(SeekFrom::Start(8 * note as u64))?;
+        file.seek(SeekFrom::Start(8 * place as u64))?;
         run(file)
     }
 

@@ -152,7 +152,7 @@ pub(super) struct Link {
     pub(super) stop: CancellationToken,
     pub(super) ended: CancellationToken,
     /// A channel for each subscriber of the store, because one channel would wake them in a random order.
-    pub(super) subscribers: Mutex<Vec<watch::Sender<()>>>,
+    pub(super) subscribers: postrider_patterns::store::Subscribers,
     /// The work that the process has last begun. It distinguishes moments that look the same.
     pub(super) activity: Mutex<String>,
 }

@@ -252,7 +252,7 @@ impl Process {
             connection,
             stop: CancellationToken::new(),
             ended: CancellationToken::new(),
-            subscribers: Mutex::default(),
+            subscribers: postrider_patterns::store::Subscribers::default(),
             activity: Mutex::default(),
         });
         host.state().link = Arc::downgrade(&link);

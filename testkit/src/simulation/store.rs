@@ -1,15 +1,12 @@
-//! The connection of a process to the store, which behaves as PostgreSQL does: it has a clock, and notifies a process only
-//! of its own commits.
+//! The connection of a process to the store, which behaves as PostgreSQL does: it has a clock, and wakes all processes after a
+//! commit. The wake-ups of other processes are often late or lost.
 
 use std::{sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_patterns::{Store, store::mark_call};
-use tokio::{
-    sync::watch,
-    time::{sleep, sleep_until},
-};
+use postrider_patterns::{Changes, Store, store::{ItemChange, Topics, WakeUps, mark_call}, upgrade};
+use tokio::time::{sleep, sleep_until};
 
 use super::{
     Fault,
@@ -25,6 +22,8 @@ use crate::{
 /// How long a call waits for a silent store.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A late wake-up takes this multiple of the time of a call.
+const LATE_WAKE_UP: u32 = 20;
 /// The kinds whose claims can fail. Work waits for each of them.
 pub(super) const CLAIMED_KINDS: [&str; 5] = [
     "saga",
@@ -52,11 +51,48 @@ impl StoreLink {
         }
     }
 
+    fn wake(&self, topics: Topics) {
+        let Link { world, subscribers, .. } = &*self.0;
+        if topics.is_empty() {
+            return;
+        }
+        subscribers.wake(topics);
+        let links: Vec<_> = lock(&world.hosts).iter().filter_map(|host| host.link()).collect();
+        for other in links.into_iter().filter(|other| !Arc::ptr_eq(other, &self.0)) {
+            match world.chance.random() % 8 {
+                0..=2 => {}
+                3 => {
+                    let delay = world.next_latency() * LATE_WAKE_UP;
+                    tokio::spawn(async move {
+                        sleep(delay).await;
+                        other.subscribers.wake(topics);
+                    });
+                }
+                _ => other.subscribers.wake(topics),
+            }
+        }
+    }
+
     fn lose_answer(&self, what: &str) -> Result<()> {
         match self.0.is_struck(Fault::UnknownCommit, what) {
             true => Err(Error::new(ErrorKind::Unknown, "commit", "the store has not answered")),
             false => Ok(()),
         }
+    }
+}
+
+/// With other keys than its data calls for, a task or saga would be missing from lists.
+fn check_index_keys(changes: &Changes) {
+    let is_indexed = |it: &&ItemChange| ["postrider.task", "saga", "finished_saga"].contains(&&*it.kind);
+    for change in changes.items.iter().filter(is_indexed) {
+        let has_keys_of = |change_like: &ItemChange| change.index_keys == upgrade::index_keys(change_like);
+        // A saga that is claimed by its commit may have the further keys of a released one.
+        let released = || {
+            let mut released = change.clone();
+            released.owner = None;
+            released
+        };
+        assert!(has_keys_of(change) || has_keys_of(&released()), "wrong index keys: {change:?}");
     }
 }
 
@@ -68,7 +104,8 @@ impl Hooks for StoreLink {
             sleep(link.world.next_latency()).await;
         }
         if let Some(changes) = call.changes {
-            link.reach("before a commit");
+            check_index_keys(changes);
+link.reach("before a commit");
             link.reach_moment(|moments| {
                 let name = format!("before it commits {}", moments.of_record(changes)?);
                 Some(if changes.appends.is_empty() { link.with_activity(&name) } else { name })
@@ -105,9 +142,7 @@ impl Hooks for StoreLink {
         if has_changed {
             self.lose_answer("gets no answer to a commit that is applied")?;
         }
-        if call.changes.is_some_and(|it| it.creates_work(link.world.env.timestamp())) {
-            lock(&link.subscribers).retain(|subscriber| subscriber.send(()).is_ok());
-        }
+        if let Some(changes) = call.changes { self.wake(Topics::of(changes, link.world.env.timestamp())); }
         Ok(())
     }
 
@@ -115,12 +150,8 @@ impl Hooks for StoreLink {
         CLAIMED_KINDS.iter().any(|it| *it == kind && self.0.has(Trouble::ClaimsFail(it)).is_some())
     }
 
-    fn subscribe(&self, _store: &dyn Store) -> watch::Receiver<()> {
-        let (sender, receiver) = watch::channel(());
-        let mut subscribers = lock(&self.0.subscribers);
-        subscribers.retain(|subscriber| !subscriber.is_closed());
-        subscribers.push(sender);
-        receiver
+    fn subscribe(&self, _store: &dyn Store, topics: Topics) -> WakeUps {
+        self.0.subscribers.subscribe(topics)
     }
 
     fn clock(&self, store: &dyn Store) -> Option<DateTime<Utc>> {

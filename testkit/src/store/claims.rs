@@ -211,7 +211,7 @@ async fn the_outlook_shows_what_is_due(database: Database) {
         let [items, outbox] = other.outlook(&queries).await.unwrap().try_into().unwrap();
         let found = [items.exists, items.is_due, outbox.exists, outbox.is_due];
         let expected = [exists, is_due, has_messages, has_messages];
-        assert_eq!((found, items.versions), (expected, Some(versions)));
+        assert_eq!((found, items.mark), (expected, Some(versions)));
     };
     assert_outlook(false, false, 0, false).await;
     store.commit(Changes::new().item(put("never", "data"))).await.unwrap();

@@ -40,6 +40,7 @@ fn event(stream: &str, version: u64) -> EventRecord {
         type_version: 1,
         time: DateTime::UNIX_EPOCH,
         data: version.to_string().into(),
+origin: None,
     }
 }
 

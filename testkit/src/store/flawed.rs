@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::store::{
+use postrider_patterns::store::{Subscribers, Topics, WakeUps, 
     Changes, EventQuery, Expected, InMemoryStore, Item, ItemChange, ItemQuery, OutboxMessage,
     OutboxQuery, QueuedMessage, StoredEvent, Tenant, encode_envelope,
 };
@@ -55,7 +55,7 @@ struct FlawedStore {
     has_long_gap: AtomicBool,
     outbox: Mutex<BTreeMap<u64, OutboxMessage>>,
     log: Mutex<BTreeMap<u64, StoredEvent>>,
-    work: watch::Sender<()>,
+    work: Subscribers,
 }
 
 impl FlawedStore {
@@ -156,7 +156,7 @@ impl Hooks for FlawedStore {
                 changes.items.iter_mut().for_each(|item| item.expected = Expected::Any);
             }
             Flaw::NotifiesFirst => {
-                self.work.send_replace(());
+                self.work.wake(Topics::ALL);
                 yield_now().await;
             }
             Flaw::None | Flaw::ClaimsInTwoSteps => {}
@@ -203,10 +203,10 @@ impl Hooks for FlawedStore {
         }
     }
 
-    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
+    fn subscribe(&self, _: &dyn Store, topics: Topics) -> WakeUps {
         match self.flaw {
-            Flaw::NotifiesFirst => self.work.subscribe(),
-            _ => self.store.subscribe(),
+            Flaw::NotifiesFirst => self.work.subscribe(topics),
+            _ => self.store.subscribe(topics),
         }
     }
 }
@@ -231,7 +231,7 @@ fn passes(test: &Test, flaw: Flaw) -> bool {
         has_long_gap: AtomicBool::new(false),
         outbox: Mutex::default(),
         log: Mutex::default(),
-        work: watch::Sender::default(),
+        work: Subscribers::default(),
     };
     let database = Arc::new(FlawedDatabase(HookedStore::new(&store, flawed)));
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use chrono::DateTime;
 use futures_util::future;
-use postrider_patterns::store::{Changes, OutboxMessage, Store};
+use postrider_patterns::store::{Topics, Changes, OutboxMessage, Store};
 use tokio::task::yield_now;
 
 use super::{
     Database, Test,
-    support::{body, commit, message, messages, put},
+    support::{KIND, body, commit, message, messages, put},
 };
 
 pub(super) fn tests() -> Vec<Test> {
@@ -101,10 +101,10 @@ async fn read_while_committed(store: &dyn Store, total: usize) -> Vec<OutboxMess
 
 async fn subscribers_are_notified_of_new_work(database: Database) {
     let store = &*database.open().await;
-    let mut work = store.subscribe();
+    let mut work = store.subscribe(Topics::work("outbox") | Topics::work(KIND));
     for count in 1..=20 {
         let read = async {
-            work.changed().await.unwrap();
+            work.next().await;
             messages(store).await.len()
         };
         let ((), found) = future::join(commit(store, publish("")), read).await;
@@ -112,8 +112,8 @@ async fn subscribers_are_notified_of_new_work(database: Database) {
     }
     let due = DateTime::UNIX_EPOCH;
     commit(store, Changes::new().item(put("due", "").due_at(due))).await;
-    work.changed().await.unwrap();
+    work.next().await;
     let ids: Vec<_> = messages(store).await.iter().map(|message| message.id).collect();
     commit(store, published(ids).item(put("not due", ""))).await;
-    assert!(!work.has_changed().unwrap(), "deleted messages are no work");
+    assert!(work.take().is_empty(), "deleted messages are no work");
 }

@@ -1,6 +1,6 @@
 //! Queries select the right data, and restore it exactly.
 
-use postrider_patterns::store::{Changes, Item, ItemChange, ItemQuery, SagaGroup, Store};
+use postrider_patterns::store::{Changes, Item, ItemChange, ItemQuery, Store};
 use uuid::Uuid;
 
 use super::{
@@ -12,7 +12,7 @@ pub(super) fn tests() -> Vec<Test> {
     vec![
         Test::new(restores_any_data_and_any_key),
         Test::new(items_are_selected_by_prefix_key_and_owner),
-        Test::new(sagas_are_found_and_counted_by_their_group),
+        
         Test::new(journals_are_read_in_parts),
     ]
 }
@@ -121,25 +121,6 @@ async fn journals_are_read_in_parts(database: Database) {
     assert!(journal(store, "missing").await.is_empty());
 }
 
-async fn sagas_are_found_and_counted_by_their_group(database: Database) {
-    let store = database.open().await;
-    let state = |status: &str| {
-        let name = r#""ä\",\"status\":\"stuck""#;
-        format!(r#"{{"name":{name},"status":"{status}","result":{{"a":1,"status":"stuck"}}}}"#)
-    };
-    let sagas = [
-        ("saga", "1", state("running"), SagaGroup::Forward),
-        ("saga", "2", state("compensating"), SagaGroup::Undone),
-        ("saga", "3", state("stuck"), SagaGroup::Stuck),
-        ("saga", "4", "damaged".to_owned(), SagaGroup::Stuck),
-        ("saga", "5", String::new(), SagaGroup::Stuck),
-        ("finished_saga", "6", state("completed"), SagaGroup::Forward),
-        ("finished_saga", "7", state("compensated"), SagaGroup::Undone),
-    ];
-    let puts = sagas.iter().map(|(kind, key, data, _)| ItemChange::put(*kind, *key, data.clone()));
-    commit(&*store, puts.fold(Changes::new(), Changes::item)).await;
-    for (kind, _, _, group) in &sagas {
-        let expected = sagas.iter().filter(|saga| (saga.0, saga.3) == (*kind, *group));
         let expected: Vec<_> = expected.map(|saga| saga.1).collect();
         let found = store.items(&ItemQuery::new(*kind, 9).in_saga_group(*group)).await.unwrap();
         // A store may ignore the group.

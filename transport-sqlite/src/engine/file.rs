@@ -7,11 +7,11 @@ use std::{
 };
 
 use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
-use postrider_sqlite::{Handle, connection};
+use postrider_sqlite::{Bell, Handle, connection};
 
 use crate::{
     broker::{Db, Outcome},
-    folder::{Bell, Folder},
+    folder::Folder,
     lock,
     mailbox::Mailbox,
     migrations::TABLES,
@@ -54,7 +54,7 @@ impl File {
         neighbours.retain(|(_, it)| it.strong_count() > 0);
         neighbours.push((path.clone(), Arc::downgrade(mailbox)));
         Ok(Self {
-            bell: Bell::of(&Folder::of(&path)),
+            bell: Folder::of(&path).bell(),
             path,
             connection,
             env,

@@ -2,12 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use postrider_sqlite::Listener;
 use tokio::time::Instant;
 
-use crate::{
-    folder::{Bell, Folder, Listener},
-    mailbox::Mailbox,
-};
+use crate::{folder::Folder, mailbox::Mailbox};
 
 /// The pause is short after recent traffic, because a reply may follow.
 pub(super) const MIN_POLL: Duration = Duration::from_millis(1);
@@ -42,9 +40,12 @@ impl Sleep {
             self.armed_at = now;
             if self.listener.is_none() {
                 let mailbox = Arc::clone(mailbox);
-                self.listener = Listener::start(Bell::of(folder), move || mailbox.ring()).ok();
+                self.listener = Listener::start(folder.bell(), move || mailbox.ring()).ok();
             }
-            self.listener.iter().for_each(Listener::arm);
+            if let Some(listener) = &self.listener {
+                folder.bell().create();
+                listener.arm();
+            }
         }
         Some(((now - self.active_at) / 8).clamp(MIN_POLL, MAX_POLL))
     }

@@ -1,6 +1,5 @@
 //! The folder beside the file. Its contents matter only while processes run.
 
-mod bell;
 mod presence;
 
 use std::{
@@ -8,12 +7,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use postrider_sqlite::give_to_owner_of;
+use postrider_sqlite::{Bell, give_to_owner_of};
 
-pub(crate) use self::{
-    bell::{Bell, Listener},
-    presence::{Presence, Sign},
-};
+pub(crate) use self::presence::{Presence, Sign};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Folder {
@@ -27,6 +23,10 @@ impl Folder {
         let mut name = file.as_os_str().to_owned();
         name.push("-broker");
         Self { path: name.into(), database: file.to_owned() }
+    }
+
+    pub(crate) fn bell(&self) -> Bell {
+        Bell::at(self.path.join("bell"))
     }
 
     /// Each user who can write beside the file must be able to write here, whoever has created the folder.

@@ -43,6 +43,7 @@ pub(super) const TABLES: [Table; 4] = [
             ("type_version", Type::INT8),
             ("time", Type::TIMESTAMPTZ),
             ("data", Type::BYTEA),
+            ("origin", Type::BYTEA),
         ],
         sequence: Some("position"),
     },
@@ -62,6 +63,11 @@ pub(super) const TABLES: [Table; 4] = [
             ("owner", Type::UUID),
             ("tenant", Type::TEXT),
             ("lane", Type::TEXT),
+            ("key1", Type::BYTEA),
+            ("key2", Type::BYTEA),
+            ("key3", Type::BYTEA),
+            ("key4", Type::BYTEA),
+            ("key5", Type::BYTEA),
         ],
         sequence: None,
     },
@@ -105,7 +111,7 @@ impl Table {
             .enumerate()
             .map(read)
             .collect::<std::result::Result<Vec<_>, _>>()?;
-        if let [Value::Text(kind), Value::Text(name), _, Value::Bytes(position), ..] =
+        if let [Value::Text(kind), Value::Text(name), _, Value::Bytes(Some(position)), ..] =
             &mut values[..]
             && kind == relocation::CHECKPOINT
             && position.iter().all(u8::is_ascii_digit)
@@ -141,7 +147,7 @@ pub(super) enum Value {
     Text(String),
     Id(Option<Uuid>),
     Time(Option<DateTime<Utc>>),
-    Bytes(Vec<u8>),
+    Bytes(Option<Vec<u8>>),
 }
 
 impl Value {
@@ -206,7 +212,7 @@ impl Digest {
                 Value::Id(Some(it)) => add(it.as_bytes()),
                 Value::Time(Some(it)) => add(&it.timestamp_micros().to_le_bytes()),
                 Value::Id(None) | Value::Time(None) => add(&[]),
-                Value::Bytes(it) => add(it),
+                Value::Bytes(it) => add(it.as_deref().unwrap_or_default()),
             }
         }
         self.count += 1;

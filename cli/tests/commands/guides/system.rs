@@ -197,6 +197,7 @@ async fn leave_traces(post: &Postrider) {
         type_version: 1,
         time: env.timestamp(),
         data: version.to_string().into(),
+        origin: None,
     };
     let row = Changes::new().item(ItemChange::put("view/totals", "7", "1"));
     store.commit((1..=47).map(event).fold(row, Changes::event)).await.unwrap();

@@ -167,7 +167,7 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
     let filter = search.status.parse().unwrap_or(SagaFilter::All);
     let is_newest_first = search.id.trim().is_empty()
         && filter != SagaFilter::Failing
-        && is_newest_first(&*store, &search.after).await?;
+        && is_newest_first(&search.after);
     let page = async {
         let Ok(mut query) = query.clone() else { return Ok(SagaPage::default()) };
         query.newest_first = is_newest_first;

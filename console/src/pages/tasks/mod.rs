@@ -240,7 +240,7 @@ async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Pa
     let store = app.store()?;
     let tasks = app.tasks().await?;
     let query = search.query(&app);
-    let is_newest_first = is_newest_first(&*store, &search.after).await?;
+    let is_newest_first = is_newest_first(&search.after);
     let (mut found, mut next) = (Vec::new(), None);
     if let Ok(mut query) = query.clone() {
         query.newest_first = is_newest_first;

@@ -7,13 +7,10 @@ use postrider_core::{Env, Error, ErrorKind, Result};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Checkpoint, Definition, Projection, ProjectionFailure, ProjectionStatus, newest_position,
+    Definition, Projection, ProjectionFailure, ProjectionStatus, newest_position,
+    scope::{Scope, has_passed, until_passed},
 };
-use crate::{
-    background::{Backoff, query_scope},
-    consumer::Context,
-    store::Store,
-};
+use crate::{background::query_scope, consumer::Context, store::Store};
 
 /// For a read without a deadline.
 const MAX_WAIT: Duration = Duration::from_secs(30);
@@ -42,26 +39,24 @@ impl Projection {
         cause: Option<&Context>,
     ) -> Result<()> {
         let end = newest_position(&**store).await?;
-        let is_reached =
-            || async { Result::Ok(Checkpoint::read(&**store, name).await?.position >= end) };
-        if is_reached().await? {
+        if has_passed(&**store, name, end).await? {
             return Ok(());
         }
         let remaining = cause.and_then(Context::time_to_reply).or_else(query_scope::remaining);
         let diagnosis =
             remaining.map_or(MAX_DIAGNOSIS, |remaining| MAX_DIAGNOSIS.min(remaining / 10));
         let waiting = async {
-            let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
-            let mut next_check = Env::system().deadline(FIRST_CHECK);
-            loop {
-                backoff.wait().await;
-                if is_reached().await? {
-                    return Ok(());
-                }
-                if Env::system().now() >= next_check {
+            let checks = async {
+                sleep(FIRST_CHECK).await;
+                loop {
                     check_moves(store, name).await?;
-                    next_check = Env::system().deadline(CHECK_INTERVAL);
+                    sleep(CHECK_INTERVAL).await;
                 }
+            };
+            tokio::select! {
+                biased;
+                passed = until_passed(store, name, end) => passed,
+                failed = checks => failed,
             }
         };
         if let Ok(reached) = timeout(remaining.unwrap_or(MAX_WAIT) - diagnosis, waiting).await {
@@ -163,10 +158,8 @@ impl Takeover {
             }
             Some((end, _)) if position < end => {}
             _ => {
-                let end = newest_position(&*self.store).await?;
-                if position >= end {
-                    return Ok(true);
-                }
+                let scope = Scope::of(Some(&self.definition));
+                let Some(end) = scope.end(&*self.store, position).await? else { return Ok(true) };
                 if self.end.replace((end, now)).is_none() {
                     tracing::info!(
                         projection = self.name,

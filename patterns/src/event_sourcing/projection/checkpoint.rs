@@ -1,6 +1,6 @@
 use postrider_core::{Error, ErrorKind, Result};
 
-use crate::store::{Changes, Expected, Item, ItemChange, Store, kinds::PROJECTION};
+use crate::store::{Changes, Expected, Item, ItemChange, Known, Store, kinds::PROJECTION};
 
 /// Stands for the position while a rebuild deletes rows.
 const REBUILDING: &str = "rebuilding";
@@ -32,6 +32,12 @@ impl Checkpoint {
                 .with_source(error)
         })?;
         Ok(Self { position, is_rebuilding: false, expected })
+    }
+
+    /// Returns the mark of its item.
+    pub(super) const fn mark(self) -> Known {
+        let version = if let Expected::Version(version) = self.expected { version } else { 0 };
+        version..=version
     }
 
     pub(super) fn is_stored(self) -> bool {

@@ -11,6 +11,7 @@ mod instances;
 mod passing;
 mod rebuild;
 mod removal;
+mod scope;
 mod skip;
 mod status;
 mod task;
@@ -36,7 +37,9 @@ use crate::{
 };
 
 pub(crate) use self::definition::Definition;
-pub(super) use self::{checkpoint::Checkpoint, definition::Output, rebuild::mark_rebuild};
+pub(super) use self::{
+    checkpoint::Checkpoint, definition::Output, rebuild::mark_rebuild, scope::until_passed,
+};
 pub use self::{
     entities::{Input, Inputs},
     failure::ProjectionFailure,

@@ -4,13 +4,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
 use futures_util::future::{join_all, try_join_all};
-use postrider_core::{Env, Result};
+use postrider_core::Result;
+use tokio::time::timeout;
 
-use super::{Checkpoint, Projection, batch, newest_position};
-use crate::{
-    background::Backoff,
-    store::{ItemQuery, Store, kinds::PROJECTION},
+use super::{
+    Checkpoint, Projection, batch, newest_position,
+    scope::{has_passed, until_passed},
 };
+use crate::store::{ItemQuery, Store, kinds::PROJECTION};
 
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
@@ -47,10 +48,10 @@ impl Projection {
                 let end = newest_position(&**store).await?;
                 wait_for(store, &name, end).await?;
                 // A retired projection needs no wait, but has not passed either.
-                Checkpoint::read(&**store, &name).await.map(|checkpoint| checkpoint.position >= end)
+                has_passed(&**store, &name, end).await
             };
-            let has_passed = !batch::is_within(&name) && passing.await.unwrap_or(false);
-            (!has_passed).then(|| name.clone())
+            let is_late = batch::is_within(&name) || !passing.await.unwrap_or(false);
+            is_late.then(|| name.clone())
         });
         join_all(waits).await.into_iter().flatten().collect()
     }
@@ -63,14 +64,11 @@ async fn wait_for(store: &Arc<dyn Store>, name: &str, position: u64) -> Result<b
     };
     let is_near = status.waiting_since.is_none_or(|since| store.timestamp() - since < MAX_LAG);
     let moves = status.has_instances && !status.is_paused && status.failure.is_none();
-    let env = Env::system();
-    let end = env.deadline(if is_near && moves { MAX_WAIT } else { Duration::ZERO });
-    let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-    while Checkpoint::read(&**store, name).await?.position < position {
-        if env.now() >= end {
-            return Ok(false);
-        }
-        backoff.wait().await;
+    if is_near
+        && moves
+        && let Ok(passed) = timeout(MAX_WAIT, until_passed(store, name, position)).await
+    {
+        return passed.map(|()| true);
     }
-    Ok(true)
+    has_passed(&**store, name, position).await
 }

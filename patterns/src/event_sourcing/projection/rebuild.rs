@@ -123,7 +123,8 @@ pub(super) async fn finish(store: &dyn Store, projection: &str) -> Result<()> {
             .map(|view| format!("{VIEW}{view}"))
             .chain([format!("{CONTRIBUTION}{projection}")])
         {
-            for row in store.items(&ItemQuery::new(&*kind, BATCH)).await? {
+            let mut rows = crate::store::Scan::new(ItemQuery::new(&*kind, BATCH), BATCH);
+            for row in rows.next(store).await?.unwrap_or_default() {
                 changes = changes.item(ItemChange::delete(&*kind, row.key));
             }
         }

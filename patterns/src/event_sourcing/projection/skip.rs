@@ -4,8 +4,9 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use super::{
     Checkpoint, Definition, Projection, ProjectionFailure, history::History, newest_position,
+    scope::Scope,
 };
-use crate::store::{EventQuery, Store, StoredEvent};
+use crate::store::{Store, StoredEvent};
 
 /// A running projection changes its checkpoint once for each retry, so that conflicts are rare.
 const MAX_ATTEMPTS: u32 = 10;
@@ -67,9 +68,9 @@ impl Projection {
                 return Err(failed(ErrorKind::Conflict, reason));
             }
             let next =
-                store.events(&EventQuery::all(1).with_after(checkpoint.position)).await?.pop();
+                Scope::read(&**store, name).await?.next(&**store, checkpoint.position).await?;
             let Some(next) = next.filter(|next| next.position <= position) else {
-                let reason = "there is no event at this position".to_owned();
+                let reason = "there is no event of this projection at this position".to_owned();
                 return Err(failed(ErrorKind::NotFound, reason));
             };
             if next.position < position {

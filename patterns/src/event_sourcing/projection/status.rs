@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use super::{
     Checkpoint, Definition, Projection, ProjectionFailure, history::History, instances::Announced,
-    lease_kind,
+    lease_kind, scope::Scope,
 };
 use crate::store::{
-    EventQuery, ItemQuery, Lease, Store,
+    ItemQuery, Lease, Store,
     kinds::{ERASURE, PROJECTION, PROJECTION_PAUSE},
 };
 
@@ -22,7 +22,8 @@ pub struct ProjectionStatus {
     pub name: String,
     /// The position up to which it has handled all events.
     pub position: u64,
-    /// The number of positions from its next event to the last one. Fewer events wait if positions are missing.
+    /// The number of positions from its next event to its last one. Fewer events wait if positions are missing, or are those of
+    /// other entities than it follows.
     pub lag: u64,
     /// The share of all events that it has handled, from 0 to 100. It is 100 only without a lag.
     pub percent: u8,
@@ -104,23 +105,23 @@ impl Projection {
     /// The errors of the store.
     pub async fn status(store: &Arc<dyn Store>, name: &str) -> Result<Option<ProjectionStatus>> {
         let (store, lease) = (&**store, lease_kind(name));
-        let (checkpoint, lease, pause, failure, history, mut instances) = tokio::try_join!(
+        let (checkpoint, lease, pause, failure, history, mut instances, scope) = tokio::try_join!(
             Checkpoint::read(store, name),
             store.item(&lease, ""),
             store.item(PROJECTION_PAUSE, name),
             ProjectionFailure::read(store, name),
             History::read(store, name),
             Announced::read_all(store, name),
+            Scope::read(store, name),
         )?;
         if lease.is_none() && !checkpoint.is_stored() {
             return Ok(None);
         }
-        let waiting = EventQuery::all(1).with_after(checkpoint.position);
-        let next = store.events(&waiting).await?.pop();
+        let next = scope.next(store, checkpoint.position).await?;
         let lag = match &next {
             Some(next) => {
-                let last = store.events(&waiting.newest_first()).await?.pop();
-                last.map_or(0, |last| (last.position + 1).saturating_sub(next.position))
+                let last = scope.end(store, checkpoint.position).await?;
+                last.map_or(0, |last| (last + 1).saturating_sub(next.position))
             }
             None => 0,
         };

@@ -19,14 +19,16 @@ use super::{
     history::History,
     instances::Instance,
     rebuild,
+    scope::Scope,
 };
 use crate::{
     background::{Backoff, key_scope::KeyScope},
     consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
     error::{ErrorClass, HandlerError},
     store::{
-        Changes, EventQuery, ItemChange, Lease, Reporter, Store, StoredEvent,
-        kinds::{PROJECTION_PAUSE, VIEW},
+        Board, Changes, ItemChange, Lease, Reporter, Store, StoredEvent, Topics,
+        kinds::{LAST_REBUILD, PROJECTION_PAUSE, VIEW},
+        needs_polling,
     },
 };
 
@@ -35,7 +37,7 @@ const PAUSE_LOOKUP: Duration = Duration::from_secs(5);
 
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A store in memory never asks for polling, and does not notify of a rebuild.
+/// A store in memory is not polled, so only this time ends the wait after a change of the checkpoint by others.
 const MAX_IDLE: Duration = Duration::from_secs(3);
 
 /// The names of views can come from data. Further ones are not recorded.
@@ -52,7 +54,8 @@ const STORE_BACKOFF: Backoff = Backoff::new(PAUSE, Duration::from_secs(2));
 
 /// The result of [`ProjectionTask::catch_up`].
 enum Progress {
-    Idle,
+    /// No event follows this checkpoint.
+    Idle(Checkpoint),
     Handled,
     /// Several events have failed together.
     BatchFailed,
@@ -63,7 +66,8 @@ enum Progress {
 
 /// What a projection remembers between its attempts.
 struct Failed {
-    /// The end of the last batch that has failed.
+    /// The first and the last position of the last batch that has failed. Both are 0 after the projection has passed them.
+    first: u64,
     position: u64,
     /// Whether the store may have a [`ProjectionFailure`], also one of an earlier process.
     may_be_stored: bool,
@@ -106,21 +110,26 @@ impl ProjectionTask {
     /// Handles events until a stop. Returns a pause if another instance must take over.
     async fn follow(&self) -> Option<Duration> {
         let stop = &self.control.stop;
-        let mut work = self.store.subscribe();
+        let scope = Scope::of(self.instance.definition.as_deref());
+        let mut work = self.store.subscribe(scope.topics() | Topics::items(LAST_REBUILD));
+        // For the wake-ups that are lost, and for the changes of its checkpoint by others.
+        let watch = Board::of(&self.store).watch(scope.marks(&self.name), Topics::default());
         let reporter = Reporter::new(&self.store, "projection failed").about(&self.name);
         let (mut event_backoff, mut store_backoff) = (EVENT_BACKOFF, STORE_BACKOFF);
-        let (mut failed, mut retried_position) = (Failed { position: 0, may_be_stored: true }, 0);
+        let (mut failed, mut retried_position) =
+            (Failed { first: 0, position: 0, may_be_stored: true }, 0);
         let mut history = None;
         // Otherwise each instance would search for the failing event again, each time it takes over.
         if self.instance.definition.is_some()
             && let Ok(Some(failure)) = ProjectionFailure::read(&*self.store, &self.name).await
         {
-            failed.position = failure.position;
+            (failed.first, failed.position) = (failure.position, failure.position);
         }
         stop.run_until_cancelled(timeout(PAUSE_LOOKUP, self.pause.allows())).await;
         while let Some(unpaused) = stop.run_until_cancelled(self.unpaused()).await {
+            work.take();
             let progress = match unpaused {
-                Ok(()) => self.catch_up(&mut failed, &mut history).await,
+                Ok(()) => self.catch_up(&scope, &mut failed, &mut history).await,
                 Err(error) => Err(error),
             };
             let progress = reporter.check(progress.inspect_err(|error| {
@@ -135,14 +144,15 @@ impl ProjectionTask {
             let delay = match progress {
                 Some(Progress::Handled) => continue,
                 Some(Progress::HandOver(pause)) => return Some(pause),
-                Some(Progress::Idle) => {
+                Some(Progress::Idle(checkpoint)) => {
                     tokio::select! {
-                        biased;
-                        Ok(()) = work.changed() => {}
-                        () = sleep(self.store.poll_interval("events").min(MAX_IDLE)) => {}
-                        () = self.pause.paused() => {}
-                        () = stop.cancelled() => {}
-                    }
+                                            biased;
+                                            _woken = work.next() => {}
+                    () = watch.changed(scope.idle_marks(checkpoint)) => {}
+                    () = sleep(MAX_IDLE), if !needs_polling(&*self.store) => {}
+                                            () = self.pause.paused() => {}
+                                            () = stop.cancelled() => {}
+                                        }
                     continue;
                 }
                 Some(Progress::BatchFailed) => PAUSE,
@@ -181,6 +191,7 @@ impl ProjectionTask {
     /// `known` is the history after the last call that had no failure, with its checkpoint.
     async fn catch_up(
         &self,
+        scope: &Scope,
         failed: &mut Failed,
         known: &mut Option<(Checkpoint, History)>,
     ) -> Result<Progress> {
@@ -195,9 +206,8 @@ impl ProjectionTask {
             rebuild::finish(&*self.store, &self.name).await?;
             return Ok(Progress::Handled);
         }
-        let last = EventQuery::all(1).with_after(checkpoint.position).newest_first();
-        let Some(end) = self.store.events(&last).await?.pop().map(|event| event.position) else {
-            return Ok(Progress::Idle);
+        let Some(end) = scope.end(&*self.store, checkpoint.position).await? else {
+            return Ok(Progress::Idle(checkpoint));
         };
         let mut fence = checkpoint.move_to(checkpoint.position, &self.name);
         let mut history = match known.take() {
@@ -230,7 +240,7 @@ impl ProjectionTask {
                 );
             }
             if page.is_empty() {
-                let query = EventQuery::all(self.max_events).with_after(checkpoint.position);
+                let query = scope.events_after(checkpoint.position, self.max_events);
                 page = self.store.events(&query).await?;
                 page.retain(|event| event.position <= end);
             }
@@ -270,6 +280,9 @@ impl ProjectionTask {
             checkpoint = checkpoint.moved_to(last.position);
             match handled {
                 Ok(stored) if stored == checkpoint => {
+                    if checkpoint.position >= failed.position {
+                        (failed.first, failed.position) = (0, 0);
+                    }
                     self.clear_failure(failed).await?;
                     checkpoint = self.record_views(views, &mut history, checkpoint).await?;
                 }
@@ -286,7 +299,7 @@ impl ProjectionTask {
                 }
                 Err(error) => {
                     self.counters.last_failure.set(self.store.timestamp(), &error);
-                    failed.position = last.position;
+                    (failed.first, failed.position) = (first.position, last.position);
                     if count > 1 {
                         return self.report_batch(&error, count, &first, &last).await;
                     }
@@ -322,6 +335,8 @@ impl ProjectionTask {
         // Halving finds the failing event with few attempts.
         let page = match page.partition_point(|event| event.position <= failed.position) {
             0 => page,
+            // A rebuild has begun since the failure.
+            _ if page[0].position < failed.first => page,
             suspects => &page[..suspects.div_ceil(2)],
         };
         &page[..lock(&self.batching).length(page, |event| self.instance.handles(event))]

@@ -124,9 +124,9 @@ impl<R: ViewRow> Rows<R> {
     /// the row, or an operator has skipped them.
     async fn fold(&self, id: &str, passed: u64) -> Result<Result<Folded<R>, Obstacle>> {
         let stream = R::Entity::stream(id);
-        let events_after = async |version| {
-            self.store.events(&EventQuery::stream(&*stream, PAGE).with_after(version)).await
-        };
+        let query = EventQuery::stream(&*stream, PAGE).limited();
+        let events_after =
+            async |version| self.store.events(&query.clone().with_after(version)).await;
         let mut row = None;
         let mut page = Vec::new();
         if let Some(StoredRow { row: stored, after: Some((version, event_id)) }) =
@@ -143,7 +143,7 @@ impl<R: ViewRow> Rows<R> {
         let mut first_applied = None;
         let strict = Arc::new(Tolerance::default());
         loop {
-            let last = page.get(PAGE - 1).map(|event| event.version);
+            let last = page.last().filter(|_| query.is_full(&page)).map(|event| event.version);
             for event in page.into_iter().skip(known) {
                 let position = event.position;
                 if position <= passed {

@@ -1,20 +1,21 @@
 //! Finds all unfinished descendants of sagas.
 //!
-//! Only a child names its parent: the journals of earlier runs are gone. So this reads the state of each unfinished saga.
+//! Only a child names its parent: the journals of earlier runs are gone. An index leads from parents to their children.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use chrono::{DateTime, Utc};
 use postrider_core::Result;
 
 use super::SagaClient;
-use crate::{
-    saga::format::{Action, PAGE, SagaInfo, UNFINISHED, id_parts, short_run},
-    store::{ItemQuery, Scan},
+use crate::saga::format::{
+    Action, FINISHED, PAGE, SagaInfo, UNFINISHED, id_parts,
+    indexes::{below, is_derived},
+    short_run,
 };
 
-/// Selects sagas by their IDs.
-pub(crate) type Roots<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+/// The IDs of the sagas whose descendants are wanted.
+pub(crate) type Roots<'a> = &'a BTreeSet<&'a str>;
 
 pub(crate) struct Descendant {
     pub(crate) id: String,
@@ -71,33 +72,54 @@ impl SagaClient {
     }
 
     /// Returns the unfinished descendants that are no roots themselves, each parent before its children.
-    pub(crate) async fn descendants(&self, is_root: Roots<'_>) -> Result<Vec<Descendant>> {
+    pub(crate) async fn descendants(&self, roots: Roots<'_>) -> Result<Vec<Descendant>> {
         let mut nodes = Nodes::new();
         let mut children = Vec::new();
-        let mut pages = Scan::new(ItemQuery::new(UNFINISHED, PAGE), PAGE);
-        while let Some(page) = pages.next(&*self.store).await? {
-            for item in page {
-                let saga = SagaInfo::describe(&item, false);
-                if saga.parent.is_some() && !is_root(&item.key) {
-                    children.push(Descendant { id: item.key.clone(), is_paused: saga.is_paused() });
+        // Those whose IDs do not lead to an ancestor need a search of their own.
+        let mut origins: Vec<_> = roots.iter().map(|id| (*id).to_owned()).collect();
+        while let Some(origin) = origins.pop() {
+            for saga in self.indexed_below(&origin).await? {
+                if nodes.contains_key(&saga.id) {
+                    continue;
                 }
-                nodes.insert(item.key, Some(Node::new(saga)));
+                if !roots.contains(&*saga.id) {
+                    origins.extend((!is_derived(&saga.id, &origin)).then(|| saga.id.clone()));
+                    let child = Descendant { id: saga.id.clone(), is_paused: saga.is_paused() };
+                    children.extend((!saga.status.is_final()).then_some(child));
+                }
+                nodes.insert(saga.id.clone(), Some(Node::new(saga)));
             }
         }
+        children.sort_by(|a, b| a.id.cmp(&b.id));
         let mut found = Vec::new();
         for child in children {
-            let depth = self.depth_below(&child.id, is_root, &mut nodes).await?;
+            let depth = self.depth_below(&child.id, roots, &mut nodes).await?;
             found.extend(depth.map(|depth| (depth, child)));
         }
         found.sort_by_key(|(depth, _)| *depth);
         Ok(found.into_iter().map(|(_, child)| child).collect())
     }
 
+    async fn indexed_below(&self, saga_id: &str) -> Result<Vec<SagaInfo>> {
+        let mut sagas = Vec::new();
+        for kind in [UNFINISHED, FINISHED] {
+            let mut search = below(kind, saga_id).search(PAGE);
+            loop {
+                let page = self.store.search(&search).await?;
+                sagas.extend(page.iter().map(|it| SagaInfo::describe(&it.item, kind == FINISHED)));
+                if !search.advance(&page) {
+                    break;
+                }
+            }
+        }
+        Ok(sagas)
+    }
+
     /// Returns the number of generations between a saga and the nearest root above it.
     async fn depth_below(
         &self,
         id: &str,
-        is_root: Roots<'_>,
+        roots: Roots<'_>,
         nodes: &mut Nodes,
     ) -> Result<Option<usize>> {
         let mut next = nodes[id].clone();
@@ -111,7 +133,7 @@ impl SagaClient {
             let parent = nodes[parent_id].clone().or_else(|| Node::deleted_parent(&child));
             next = parent.filter(|parent| parent.has_started(&child, *run));
             depth += 1;
-            if next.is_some() && is_root(parent_id) {
+            if next.is_some() && roots.contains(parent_id.as_str()) {
                 return Ok(Some(depth));
             }
         }

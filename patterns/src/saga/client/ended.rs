@@ -97,13 +97,14 @@ impl SagaClient {
         let mark = ItemChange::put(SAGA_RECEIPT, info.restart_mark(), id.clone());
         let due = item.due.map(|due| due.max(now) + MARK_MARGIN);
         let mark = ItemChange { due, ..mark.expect(Expected::Absent) };
-        let new = unstarted::of_client(
+        let mut new = unstarted::of_client(
             &id,
             &info.name,
             input,
             info.continued_conversation(),
             &self.env(),
         );
+        new.tag.clone_from(&info.tag);
         match self.store.commit(unstarted::changes(&new, &tenant, now).item(mark)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.restarted_as(&info).await?.ok_or(error)
@@ -201,12 +202,12 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the saga has no such problem. Otherwise see [`SagaClient`].
     pub async fn dismiss(&self, saga_id: &str) -> Result<()> {
         let (item, info) = self.finished(saga_id).await?;
+        let unchanged = info.put(FINISHED, None).expect(Expected::Version(item.version));
         if self.with_failing(info).await?.failing.is_none() {
             return Err(refused(saga_id, "the saga has no unread signals that are a problem"));
         }
         // It conflicts if another signal has arrived, which the operator has not seen.
-        let unchanged =
-            ItemChange::put(FINISHED, item.key, item.data).expect(Expected::Version(item.version));
+
         let changes = Changes::new().item(ItemChange { due: item.due, ..unchanged });
         self.store.commit(changes.item(ItemChange::delete(FAILING_SAGA, saga_id))).await
     }
@@ -257,7 +258,8 @@ impl SagaClient {
                 changes = changes.append(moved.journal(), number, encode(&entry));
             }
         }
-        let kept = ItemChange::put(FINISHED, info.derived_id(ENDED), moved.encode());
+        moved.id = info.derived_id(ENDED);
+        let kept = moved.put(FINISHED, None);
         let kept = ItemChange { due: item.due, ..kept.expect(Expected::Absent) };
         let kept = kept.in_lane(self.store.lane(FINISHED, &info.id).await?);
         let ended = ItemChange::delete(FINISHED, &info.id).expect(Expected::Version(item.version));

@@ -8,6 +8,7 @@ mod event_offers;
 mod event_waits;
 mod failed_steps;
 mod inherited_events;
+mod list_plan;
 mod local;
 mod open_saga;
 mod outcomes;
@@ -302,6 +303,7 @@ impl SagaClient {
             saga,
             function: None,
             start: None,
+            tag: None,
             starts_again: false,
             earlier_receipt: None,
             conversation: Conversation::default(),

@@ -50,10 +50,10 @@ impl OpenSaga {
         let Self { info, item, .. } = self;
         ItemChange {
             due: if self.wakes() { Some(DateTime::UNIX_EPOCH) } else { item.due },
-            owner: item.owner,
+
             expected: Expected::Version(item.version),
             lane: self.has_new_lane.then(|| self.lane.clone()),
-            ..ItemChange::put(UNFINISHED, &*item.key, info.encode())
+            ..info.put(UNFINISHED, item.owner)
         }
     }
 }

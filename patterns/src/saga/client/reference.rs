@@ -45,6 +45,7 @@ pub struct SagaRef<I> {
     client: Result<SagaClient>,
     id: SagaId<I>,
     start: Option<Result<serde_json::Value>>,
+    tag: Option<String>,
     starts_again: bool,
     key: Option<String>,
     handler: Option<Context>,
@@ -63,7 +64,7 @@ impl<I: SagaInput> SagaRef<I> {
     /// For the crate `postrider`.
     #[doc(hidden)]
     pub const fn new(client: Result<SagaClient>, id: SagaId<I>, handler: Option<Context>) -> Self {
-        Self { client, id, start: None, starts_again: false, key: None, handler }
+        Self { client, id, start: None, tag: None, starts_again: false, key: None, handler }
     }
 
     /// The ID.
@@ -82,7 +83,9 @@ impl<I: SagaInput> SagaRef<I> {
     }
 
     fn start_with(&self, input: &I) -> Result<Start<'_>> {
-        self.client()?.start_of(I::NAME, self.id.as_str(), input)
+        let mut start = self.client()?.start_of(I::NAME, self.id.as_str(), input)?;
+        start.tag = input.declared_tag();
+        Ok(start)
     }
 
     async fn start_once(&self, input: &I) -> Result<bool> {
@@ -214,6 +217,7 @@ impl<I: SagaInput> SagaRef<I> {
     /// Lets a signal start the saga with `input`, if no saga has the ID. A saga that has ended does not start again.
     pub fn or_start(mut self, input: &I) -> Self {
         self.start = Some(Start::new(I::NAME, self.id.as_str(), input).map(|start| start.input));
+        self.tag = input.declared_tag();
         self
     }
 
@@ -314,6 +318,7 @@ impl<I: SagaInput> SagaRef<I> {
             fingerprint: self.key.as_ref().and_then(|key| fingerprint(key.as_bytes(), signal)),
             function,
             start,
+            tag: self.tag.clone(),
             starts_again: self.starts_again,
             key,
             ..client.message(self.id.as_str(), S::NAME, signal)?

@@ -6,17 +6,14 @@ use chrono::{DateTime, Utc};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::SagaClient;
+use super::{SagaClient, list_plan};
 use crate::{
     message::abbreviates,
     saga::format::{
         FINISHED, FailedAttempts, FailureRecord, JournalEntry, PAGE, SagaInfo, SagaStatus,
-        UNFINISHED, read_attempts,
+        read_attempts,
     },
-    store::{
-        Finder, ItemQuery, SagaGroup, Scan, Selection, kinds::FAILING_SAGA, read_cursor,
-        write_cursor,
-    },
+    store::{ItemQuery, Scan, kinds::FAILING_SAGA},
 };
 
 /// The number of IDs in the error for an ambiguous prefix.
@@ -45,14 +42,6 @@ pub enum SagaFilter {
 }
 
 impl SagaFilter {
-    /// Returns the filter that the store can apply.
-    const fn stored(self) -> Self {
-        match self {
-            Self::Held | Self::Paused => Self::Status(SagaStatus::Stuck),
-            other => other,
-        }
-    }
-
     /// It cannot see whether a step is failing.
     fn admits(self, info: &SagaInfo) -> bool {
         match self {
@@ -108,8 +97,10 @@ pub struct SagaQuery {
     pub prefix: String,
     /// Whether the prefix must end where a word of the ID does, so that `order-1` selects `order-1/7`, but not `order-17`. Default: false.
     pub has_whole_words: bool,
-    /// The name of the function. Default: any. Sagas of other functions are read too, so a rare one is slow to find.
+    /// The name of the function. Default: any.
     pub name: Option<String>,
+    /// The whole [tag](SagaInfo::tag). Default: any or none.
+    pub tag: Option<String>,
     /// A step at which the saga stands or has failed, or its undo: `service.method`, a method, or the name of a local step,
     /// task, child, signal or event. Default: any. This reads the journal of each saga.
     pub step: Option<String>,
@@ -122,11 +113,11 @@ pub struct SagaQuery {
     pub before: Option<DateTime<Utc>>,
     /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
     pub after: String,
-    /// Whether to begin with the sagas that have ended last, or started last if they are unfinished. Default: false.
+    /// Whether to begin with the sagas whose [time](Self::since) is latest. Default: false.
     ///
     /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
     /// A saga that ends between two pages can be missed.
-    /// With a [`prefix`](Self::prefix), or in a store without [indexes](crate::Store::search), a page can read all sagas.
+    /// With a [`prefix`](Self::prefix), a page can read all sagas.
     pub newest_first: bool,
     /// The maximum number of sagas.
     pub max: usize,
@@ -141,6 +132,7 @@ impl SagaQuery {
             prefix: String::new(),
             has_whole_words: false,
             name: None,
+            tag: None,
             step: None,
             error_code: None,
             since: None,
@@ -162,6 +154,13 @@ impl SagaQuery {
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
+        self
+    }
+
+    /// Sets [`tag`](Self::tag).
+    #[must_use]
+    pub fn with_tag(mut self, tag: impl Into<String>) -> Self {
+        self.tag = Some(tag.into());
         self
     }
 
@@ -216,6 +215,20 @@ impl SagaQuery {
     fn selects_name(&self, name: &str) -> bool {
         self.name.as_ref().is_none_or(|selected| selected == name)
     }
+
+    /// Checks the conditions that need nothing but the state.
+    pub(super) fn selects_state(&self, info: &SagaInfo) -> bool {
+        let splits_word = |rest: &str| {
+            self.prefix.ends_with(char::is_alphanumeric) && rest.starts_with(char::is_alphanumeric)
+        };
+        let rest = info.id.strip_prefix(&self.prefix);
+        rest.is_some_and(|rest| !(self.has_whole_words && splits_word(rest)))
+            && self.selects_name(&info.name)
+            && (self.tag.is_none() || self.tag == info.tag)
+            && self.filter.admits(info)
+            && self.since.is_none_or(|since| info.listed_at() >= since)
+            && self.before.is_none_or(|before| info.listed_at() < before)
+    }
 }
 
 /// Sagas in the order of their IDs, or the newest first.
@@ -257,11 +270,10 @@ impl SagaClient {
         if query.prefix.contains('\0') || query.after.contains('\0') {
             return Ok(SagaPage::default());
         }
-        let SagaPage { sagas, next } =
-            match query.newest_first && query.filter != SagaFilter::Failing {
-                true => self.newest(query).await?,
-                false => self.by_id(query).await?,
-            };
+        let SagaPage { sagas, next } = match query.filter {
+            SagaFilter::Failing => self.failing_page(query).await?,
+            _ => self.indexed_page(query).await?,
+        };
         if self.store.items(&ItemQuery::new(FAILING_SAGA, 1)).await?.is_empty() {
             return Ok(SagaPage { sagas, next });
         }
@@ -269,19 +281,8 @@ impl SagaClient {
         Ok(SagaPage { sagas: sagas.buffered(CONCURRENT_READS).try_collect().await?, next })
     }
 
-    /// Whether a saga meets the conditions that the store has not checked.
     async fn selects(&self, query: &SagaQuery, info: &SagaInfo) -> Result<bool> {
-        let time = info.ended_at.or(info.stuck_since).unwrap_or(info.started_at);
-        let splits_word = |rest: &str| {
-            query.prefix.ends_with(char::is_alphanumeric) && rest.starts_with(char::is_alphanumeric)
-        };
-        let rest = info.id.strip_prefix(&query.prefix);
-        let is_candidate = rest.is_some_and(|rest| !(query.has_whole_words && splits_word(rest)))
-            && query.selects_name(&info.name)
-            && (query.filter == query.filter.stored() || query.filter.admits(info))
-            && query.since.is_none_or(|since| time >= since)
-            && query.before.is_none_or(|before| time < before)
-            && self.sees(info).await?;
+        let is_candidate = query.selects_state(info) && self.sees(info).await?;
         match (query.step.as_deref(), query.error_code.as_deref()) {
             (None, None) => Ok(is_candidate),
             (step, code) => {
@@ -291,7 +292,7 @@ impl SagaClient {
     }
 
     pub(crate) async fn sees(&self, info: &SagaInfo) -> Result<bool> {
-        let kind = if info.status.is_final() { FINISHED } else { UNFINISHED };
+        let kind = info.status.kind();
         Ok(!self.hides_others || self.store.lane(kind, &info.id).await?.tenant == self.tenant)
     }
 
@@ -308,93 +309,37 @@ impl SagaClient {
                 return Ok(None);
             }
         }
-        Ok((query.filter.admits(&info) && self.selects(query, &info).await?).then_some(info))
+        Ok(self.selects(query, &info).await?.then_some(info))
     }
 
-    async fn by_id(&self, query: &SagaQuery) -> Result<SagaPage> {
-        let mut sagas = match query.filter {
-            SagaFilter::Failing => self.find_failing(query).await?,
-            SagaFilter::Status(status) if status.is_final() => self.scan(FINISHED, query).await?,
-            SagaFilter::Status(_)
-            | SagaFilter::Unfinished
-            | SagaFilter::Held
-            | SagaFilter::Paused => self.scan(UNFINISHED, query).await?,
-            SagaFilter::All => {
-                // In this order, a saga that ends between the queries is found. The stable sort keeps its last state.
-                let unfinished = self.scan(UNFINISHED, query).await?;
-                let mut sagas = self.scan(FINISHED, query).await?;
-                sagas.extend(unfinished);
-                sagas.sort_by(|a, b| a.id.cmp(&b.id));
-                sagas.dedup_by(|a, b| a.id == b.id);
-                sagas
+    async fn indexed_page(&self, query: &SagaQuery) -> Result<SagaPage> {
+        let mut finder = list_plan::finder(&*self.store, query).await?;
+        let mut page = SagaPage::default();
+        let mut cursor = None;
+        // A saga that ends meanwhile is found twice, first with its last state.
+        let mut listed = BTreeSet::new();
+        while let Some(entry) = finder.next(&*self.store).await? {
+            let info = SagaInfo::describe(&entry.item, entry.kind == FINISHED);
+            if self.selects(query, &info).await? && listed.insert(entry.item.key) {
+                if page.sagas.len() == query.max {
+                    return Ok(SagaPage { next: cursor, ..page });
+                }
+                page.sagas.push(info);
+                cursor = Some(finder.cursor());
             }
-        };
+        }
+        Ok(page)
+    }
+
+    async fn failing_page(&self, query: &SagaQuery) -> Result<SagaPage> {
+        let mut sagas = self.find_failing(query).await?;
         let has_more = sagas.len() > query.max;
         sagas.truncate(query.max);
         let next = sagas.last().filter(|_| has_more).map(|last| last.id.clone());
         Ok(SagaPage { sagas, next })
     }
 
-    async fn newest(&self, query: &SagaQuery) -> Result<SagaPage> {
-        let all = [SagaGroup::Forward, SagaGroup::Undone, SagaGroup::Stuck];
-        let (kinds, groups): (&[&'static str], _) = match query.filter.stored() {
-            SagaFilter::Status(status) if status.is_final() => (&[FINISHED], vec![status.group()]),
-            SagaFilter::Status(status) => (&[UNFINISHED], vec![status.group()]),
-            SagaFilter::All => (&[UNFINISHED, FINISHED], all.to_vec()),
-            _ => (&[UNFINISHED], all.to_vec()),
-        };
-        let mut selections = Vec::new();
-        for kind in kinds {
-            selections.extend(groups.iter().map(|it| (*kind, Selection::Newest(it.letter()))));
-        }
-        let [mut after] = read_cursor(&query.after)?;
-        let mut finder = Finder::new(selections, after.as_ref(), query.max.saturating_add(1));
-        let mut sagas = Vec::new();
-        // A saga that ends between two searches is found twice, first with its last state.
-        let mut listed = BTreeSet::new();
-        while !finder.has_ended() {
-            for (position, item) in finder.next(&*self.store).await? {
-                let mut info = SagaInfo::describe(&item, false);
-                // Its state does not show of which kind it is.
-                if info.is_unreadable() && self.store.item(UNFINISHED, &item.key).await?.is_none() {
-                    info = SagaInfo::describe(&item, true);
-                }
-                if self.selects(query, &info).await? && listed.insert(item.key) {
-                    if sagas.len() == query.max {
-                        return Ok(SagaPage { sagas, next: Some(write_cursor(&[after])) });
-                    }
-                    sagas.push(info);
-                }
-                after = Some(position);
-            }
-        }
-        Ok(SagaPage { sagas, next: None })
-    }
-
-    /// Returns the selected sagas of one kind: more than the maximum, unless there are no more.
-    async fn scan(&self, kind: &str, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
-        let group = match query.filter.stored() {
-            SagaFilter::Status(status) => Some(status.group()),
-            _ => None,
-        };
-        let mut pages = Scan::new(ItemQuery { saga_group: group, ..query.items(kind) }, PAGE);
-        let mut sagas = Vec::new();
-        while sagas.len() <= query.max
-            && let Some(mut page) = pages.next(&*self.store).await?
-        {
-            // The store may ignore the group.
-            page.retain(|item| group.is_none_or(|group| group == SagaGroup::of(&item.data)));
-            for item in page {
-                let info = SagaInfo::describe(&item, kind == FINISHED);
-                if sagas.len() <= query.max && self.selects(query, &info).await? {
-                    sagas.push(info);
-                }
-            }
-        }
-        Ok(sagas)
-    }
-
-    /// As [`scan`](Self::scan), for the sagas with a mark.
+    /// Returns the selected sagas with a mark: more than the maximum, unless there are no more.
     async fn find_failing(&self, query: &SagaQuery) -> Result<Vec<SagaInfo>> {
         let mut marks = Scan::new(query.items(FAILING_SAGA), PAGE);
         let mut sagas = Vec::new();

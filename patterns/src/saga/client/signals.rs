@@ -282,6 +282,7 @@ impl SagaClient {
             message.conversation.clone(),
             &self.env(),
         );
+        info.tag.clone_from(&message.tag);
         // For its sender, the saga exists from the signal on, and so must not miss later events in silence. A signal that starts
         // it again may be from the time of its predecessor.
         if !message.starts_again {
@@ -406,8 +407,7 @@ impl SagaClient {
                     let lane = self.store.lane(FINISHED, &item.key).await?;
                     changes.items.extend(FailureRecord::of_unread(&info, lane, &self.env()));
                 }
-                let put = ItemChange::put(FINISHED, item.key, info.encode())
-                    .expect(Expected::Version(item.version));
+                let put = info.put(FINISHED, None).expect(Expected::Version(item.version));
                 changes.item(ItemChange { due: item.due, ..put })
             }
             Target::New(tenant, info) => {

@@ -25,6 +25,7 @@ pub(crate) struct Start<'a> {
     pub(crate) name: &'a str,
     pub(crate) saga_id: &'a str,
     pub(crate) input: Value,
+    pub(crate) tag: Option<String>,
     shape: Shape,
     /// Those of the caller, which may differ from those of the instance that starts the saga.
     pub(crate) keys: InputKeys,
@@ -43,6 +44,7 @@ impl<'a> Start<'a> {
             saga_id,
             shape: Shape::with_random(input, &json),
             input: json,
+            tag: None,
             keys: InputKeys::default(),
             conversation: Conversation::default(),
         })
@@ -70,13 +72,14 @@ impl SagaClient {
         if self.is_started(start, None).await? {
             return Ok(Changes::new());
         }
-        let info = unstarted::of_client(
+        let mut info = unstarted::of_client(
             start.saga_id,
             start.name,
             start.input.clone(),
             start.conversation.clone(),
             &self.env(),
         );
+        info.tag.clone_from(&start.tag);
         let changes = unstarted::changes(&info, &self.tenant, self.now());
         storage::check(&changes)?;
         changes.check()?;

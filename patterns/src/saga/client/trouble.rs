@@ -1,14 +1,19 @@
 //! Counts sagas, and finds those that need attention.
 
+use std::collections::BTreeSet;
+
 use postrider_core::Result;
 use serde::Serialize;
 
-use super::SagaClient;
+use super::{SagaClient, SagaFilter, SagaQuery, list_plan::visit_unindexed};
 use crate::{
-    saga::format::{FINISHED, FailureRecord, Lanes, PAGE, SagaInfo, UNFINISHED, is_parked},
+    saga::format::{
+        FINISHED, FailureRecord, Lanes, PAGE, SagaInfo, SagaStatus, UNFINISHED,
+        indexes::{BY_STATUS, BY_TIME},
+        is_parked,
+    },
     store::{
-        Backlog, Counting, Item, ItemQuery, Lane, SagaGroup, Store, kinds::FAILING_SAGA,
-        sagas_up_to_many,
+        Backlog, Counting, Finder, IndexKey, ItemQuery, Lane, MANY, Store, kinds::FAILING_SAGA,
     },
 };
 
@@ -64,13 +69,15 @@ impl SagaClient {
     /// See [`SagaClient`].
     pub async fn counts(&self) -> Result<SagaCounts> {
         let store = &*self.store;
-        let count = async |kind, group| store.count_sagas(kind, group).await.map(|it| sum(&it));
+        let count = async |status: SagaStatus| {
+            status.range(BY_STATUS, IndexKey::new()).count(store, usize::MAX).await
+        };
         let (unfinished, compensating, stuck, finished, compensated, (failing, _)) = tokio::try_join!(
             store.count_items(UNFINISHED),
-            count(UNFINISHED, SagaGroup::Undone),
-            count(UNFINISHED, SagaGroup::Stuck),
+            count(SagaStatus::Compensating),
+            count(SagaStatus::Stuck),
             store.count_items(FINISHED),
-            count(FINISHED, SagaGroup::Undone),
+            count(SagaStatus::Compensated),
             Survey { store, lanes: None, counting: Counting::Exact }.failing(CONFIRMED_MARKS),
         )?;
         let running = unfinished.saturating_sub(compensating + stuck);
@@ -82,25 +89,33 @@ impl SagaClient {
     #[doc(hidden)]
     pub async fn counts_up_to_many(&self) -> Result<SagaCounts> {
         let store = &*self.store;
-        let count = |kind, group| sagas_up_to_many(store, kind, group);
-        let counts = tokio::try_join!(
-            count(UNFINISHED, SagaGroup::Forward),
-            count(UNFINISHED, SagaGroup::Undone),
-            count(UNFINISHED, SagaGroup::Stuck),
-            count(FINISHED, SagaGroup::Forward),
-            count(FINISHED, SagaGroup::Stuck),
-            count(FINISHED, SagaGroup::Undone),
-        )?;
-        let counts: Option<Vec<u64>> = <[_; 6]>::from(counts).into_iter().collect();
-        let Some(&[running, compensating, stuck, completed, damaged, compensated]) =
-            counts.as_deref()
-        else {
-            return self.counts().await;
+        let count = async |status: SagaStatus| {
+            let index = if status.is_rare() { BY_STATUS } else { BY_TIME };
+            status.range(index, IndexKey::new()).count(store, MANY as usize + 1).await
         };
+        let (running, compensating, stuck, completed, compensated) = tokio::try_join!(
+            self.running_up_to_many(),
+            count(SagaStatus::Compensating),
+            count(SagaStatus::Stuck),
+            count(SagaStatus::Completed),
+            count(SagaStatus::Compensated),
+        )?;
         let survey = Survey { store, lanes: None, counting: Counting::UpToMany };
         let (failing, _) = survey.failing(CONFIRMED_MARKS).await?;
-        let completed = completed + damaged;
+
         Ok(SagaCounts { running, compensating, stuck, completed, compensated, failing })
+    }
+
+    async fn running_up_to_many(&self) -> Result<u64> {
+        let store = &*self.store;
+        // A claimed saga keeps its index keys until its next step.
+        let mut ids = BTreeSet::new();
+        let released = SagaStatus::Running.range(BY_TIME, IndexKey::new());
+        if released.add_keys(store, &mut ids, MANY as usize).await? {
+            let running = SagaQuery::new(SagaFilter::Status(SagaStatus::Running), 0);
+            visit_unindexed(store, &running, |info, _| _ = ids.insert(info.id)).await?;
+        }
+        Ok(ids.len() as u64)
     }
 
     /// Counts the sagas that are stuck or keep failing, and returns the first `max` of them. Cancellation safe.
@@ -150,34 +165,25 @@ impl Survey<'_> {
 
     /// Returns the number of stuck sagas, and the first ones.
     pub(crate) async fn stuck(self, max: usize) -> Result<(u64, Vec<SagaInfo>)> {
-        let backlogs = self.own(self.counting.stuck_sagas(self.store).await?);
+        let stuck = SagaStatus::Stuck.range(BY_STATUS, IndexKey::new());
+        let backlogs = self.own(self.counting.range(self.store, "stuck", &stuck).await?);
         let (count, mut sagas) = (sum(&backlogs), Vec::new());
         let has_parked = backlogs.iter().any(|backlog| is_parked(&backlog.lane));
-        let mut query = ItemQuery::new(UNFINISHED, max.saturating_add(1).min(PAGE))
-            .in_saga_group(SagaGroup::Stuck);
-        let is_stuck = |item: &&Item| SagaGroup::of(&item.data) == SagaGroup::Stuck;
-        let mut checked = 0;
-        while count > 0 && checked < PAGE.max(max) {
-            let page = self.store.items(&query).await?;
-            let stuck: Vec<_> = page.iter().filter(is_stuck).collect();
-            for item in stuck {
-                checked += 1;
-                let info = SagaInfo::describe(item, false);
-                let may_be_own =
-                    has_parked || info.is_unreadable() || self.has_function(&info.name);
-                if may_be_own && self.is_own(UNFINISHED, &info.id, &info.name).await? {
-                    if sagas.len() == max {
-                        return Ok((count, sagas));
-                    }
-                    sagas.push(info);
+        let mut finder = Finder::by_key("", max);
+        finder.add_range(&stuck);
+        for _ in 0..if count > 0 { PAGE.max(max) + 1 } else { 0 } {
+            // Stored sagas can lack a lane. Only the name then identifies the function of such a saga.
+            let Some(entry) = finder.next(self.store).await? else {
+                return Ok((sagas.len() as u64, sagas));
+            };
+            let info = SagaInfo::describe(&entry.item, false);
+            let may_be_own = has_parked || info.is_unreadable() || self.has_function(&info.name);
+            let is_stuck = info.status == SagaStatus::Stuck;
+            if is_stuck && may_be_own && self.is_own(UNFINISHED, &info.id, &info.name).await? {
+                if sagas.len() == max {
+                    break;
                 }
-            }
-            match page.last() {
-                Some(last) if page.len() == query.max => {
-                    (query.after, query.max) = (last.key.clone(), PAGE);
-                }
-                // Stored sagas can lack a lane. Only the name then identifies the function of such a saga.
-                _ => return Ok((sagas.len() as u64, sagas)),
+                sagas.push(info);
             }
         }
         Ok((count, sagas))

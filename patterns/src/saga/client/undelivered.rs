@@ -37,7 +37,8 @@ impl SagaClient {
         if !Attendance::read(&Tenants::new(store), &self.env()).await?.is_empty() {
             return Ok(None);
         }
-        let first = store.items(&ItemQuery::new(UNFINISHED, PAGE)).await?;
+        let mut pages = crate::store::Scan::new(ItemQuery::new(UNFINISHED, PAGE), PAGE);
+        let first = pages.next(&**store).await?.unwrap_or_default();
         let sagas = first.iter().map(|item| SagaInfo::describe(item, false));
         let mut sagas = sagas.filter(|it| it.status == SagaStatus::Running);
         let unstarted = sagas.find(|it| it.start_input.is_some() && it.started_at < long_ago);

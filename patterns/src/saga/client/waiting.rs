@@ -1,10 +1,11 @@
 //! Waits for the end of a saga, or for the reply to a signal.
 
-use std::{any::TypeId, future::pending, sync::Arc, time::Duration};
+use std::{any::TypeId, future::pending, pin::pin, sync::Arc, time::Duration};
 
 use postrider_core::{Error, ErrorKind, Result};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::{
@@ -14,21 +15,20 @@ use crate::{
     background::Backoff,
     codec::from_json_value,
     error::{HandlerError, SagaError, SagaProblem, codes},
-    saga::format::{Receipt, SagaInfo, decode},
-    store::kinds::SAGA_RECEIPT,
+    saga::format::{Receipt, SagaInfo, UNFINISHED, decode},
+    store::{Board, kinds::SAGA_RECEIPT, known},
 };
 
-/// The delays between queries for the result of a saga that runs in another instance.
-const BESIDE_INSTANCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(10));
-const WITHOUT_INSTANCE: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
-
+/// Until then, a caller beside an instance only waits for that instance.
+const FIRST_LOOK: Duration = Duration::from_millis(10);
 /// The delays between searches for a held child. Each reads the journal.
 const CHILD_SEARCHES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// For so long, the store is not asked for the outcome of a saga that has a task here. Most sagas end earlier.
 const MAX_TRUST: Duration = Duration::from_secs(1);
 
-const MAX_REPLY_DELAY: Duration = Duration::from_millis(500);
+/// How often a caller that waits for a reply looks whether the saga is stuck.
+const STUCK_CHECK: Duration = Duration::from_millis(500);
 
 /// The instance in this process, while a caller waits.
 struct Local {
@@ -66,36 +66,63 @@ impl SagaClient {
         is_new: bool,
     ) -> Result<SagaInfo> {
         let (local, env) = (Local::of(self), self.env());
-        let mut backoff = if outcome.is_some() { BESIDE_INSTANCE } else { WITHOUT_INSTANCE };
-        let (mut is_known, trusted_until) = (is_new, env.deadline(MAX_TRUST));
-        let (mut searches, mut search_at) = (CHILD_SEARCHES, trusted_until);
+        let trusted_until = env.deadline(MAX_TRUST);
+        let mut own_outcome = pin!(async {
+            match async { outcome.as_mut()?.recv().await }.await {
+                Some(info) => info,
+                None => pending().await,
+            }
+        });
+        let in_store = async {
+            let mut is_known = is_new && local.instance.is_some();
+            let mut looks = Backoff::new(FIRST_LOOK, MAX_TRUST);
+            while is_known {
+                looks.wait().await;
+                let is_here = local.instance.iter().any(|it| it.has_saga(saga_id));
+                is_known = is_here && env.now() < trusted_until;
+            }
+            Box::pin(self.stored_outcome(saga_id, trusted_until)).await
+        };
+        tokio::select! {
+            biased;
+            info = &mut own_outcome => Ok(info),
+            // Another instance may run the saga.
+            info = in_store => info,
+            error = local.stopped(saga_id) => Err(error),
+        }
+    }
+
+    /// Looks for a held descendant from `search_at` on.
+    async fn stored_outcome(&self, saga_id: &str, mut search_at: Instant) -> Result<SagaInfo> {
+        let env = self.env();
+        // Its end deletes this item.
+        let watch = Board::of(&self.store).watch_items(&[(UNFINISHED, saga_id)]);
+        let mut searches = CHILD_SEARCHES;
         loop {
-            if !is_known {
-                let Some(mut info) = self.status(saga_id).await? else {
-                    let reason = "the saga has ended, and was deleted after its retention time";
-                    return Err(Error::new(ErrorKind::NotFound, "run", reason)
-                        .with_context("saga", saga_id));
-                };
-                if info.has_outcome() {
+            let item = self.store.item(UNFINISHED, saga_id).await?;
+            let info = match item.as_ref().map(SagaInfo::from_item) {
+                Some(Ok(info)) => Some(info),
+                _ => self.status(saga_id).await?,
+            };
+            let Some(mut info) = info else {
+                let reason = "the saga has ended, and was deleted after its retention time";
+                return Err(
+                    Error::new(ErrorKind::NotFound, "run", reason).with_context("saga", saga_id)
+                );
+            };
+            if info.has_outcome() {
+                return Ok(info);
+            }
+            if env.now() >= search_at {
+                if info.result.is_none()
+                    && let Some(child) = self.held_descendant(&info).await?
+                {
+                    info.show_hold_of(&child);
                     return Ok(info);
                 }
-                if info.result.is_none() && env.now() >= search_at {
-                    if let Some(child) = Box::pin(self.held_descendant(&info)).await? {
-                        info.show_hold_of(&child);
-                        return Ok(info);
-                    }
-                    search_at = env.deadline(searches.next_delay());
-                }
+                search_at = env.deadline(searches.next_delay());
             }
-            tokio::select! {
-                biased;
-                Some(info) = async { outcome.as_mut()?.recv().await } => return Ok(info),
-                // Another instance may run the saga.
-                () = backoff.wait() => {
-                    is_known = env.now() < trusted_until && local.instance.iter().any(|it| it.has_saga(saga_id));
-                }
-                error = local.stopped(saga_id) => return Err(error),
-            }
+            let _is_time = timeout_at(search_at, watch.changed([known(item.as_ref())])).await;
         }
     }
 
@@ -105,10 +132,12 @@ impl SagaClient {
         saga_id: &str,
         receipt: Uuid,
     ) -> Result<R, SagaError> {
-        let (local, mut backoff) =
-            (Local::of(self), Backoff::new(Duration::from_millis(1), MAX_REPLY_DELAY));
+        let (local, receipt) = (Local::of(self), receipt.to_string());
+        let watch = Board::of(&self.store).watch_items(&[(SAGA_RECEIPT, &receipt)]);
+        let mut may_be_stuck = false;
         loop {
-            let item = self.store.item(SAGA_RECEIPT, &receipt.to_string()).await?;
+            let item = self.store.item(SAGA_RECEIPT, &receipt).await?;
+            let mark = known(item.as_ref());
             match item.map(|item| decode(saga_id, &item.data)).transpose()? {
                 Some(Receipt::Answered(Err(error))) if error.code() == Receipt::KEPT => {
                     return Err(SagaError::Stuck(error.message().to_owned().into()));
@@ -128,15 +157,14 @@ impl SagaClient {
                 }
                 Some(Receipt::Waiting) | None => {}
             }
-            let delay = backoff.next_delay();
-            if delay == MAX_REPLY_DELAY
+            if may_be_stuck
                 && let Some(info) = self.status(saga_id).await?.filter(SagaInfo::needs_help)
             {
                 return Err(stuck(info));
             }
             tokio::select! {
                 biased;
-                () = tokio::time::sleep(delay) => {}
+                changed = timeout(STUCK_CHECK, watch.changed([mark])) => may_be_stuck = changed.is_err(),
                 error = local.stopped(saga_id) => return Err(error.into()),
             }
         }

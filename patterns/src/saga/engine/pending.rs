@@ -31,7 +31,7 @@ use crate::{
     consumer::Context,
     saga::format::{
         FINISHED, FailureRecord, JournalEntry, Receipt, Route, SagaInfo, SagaStatus, StepId,
-        StepProgress, Trace, UNFINISHED, encode, function_lane,
+        StepProgress, UNFINISHED, encode, function_lane,
     },
     store::{Changes, Expected, ItemChange, Lane, Tenant},
 };
@@ -107,9 +107,7 @@ impl Engine {
         if self.is_state_changed() {
             changes = self.with_state(changes, terms);
         }
-        if self.stored_entries == 0 && !info.status.is_final() {
-            changes.items.extend(Trace::current(info).map(|trace| trace.change(&info.id, now)));
-        }
+
         if failures.has_changes(info.status, self.progress()) {
             changes = changes.and(failures.changes(info, self.progress(), terms));
         }
@@ -133,15 +131,16 @@ impl Engine {
         let expected = version.map_or(Expected::Absent, Expected::Version);
         if self.info.status.is_final() {
             let unfinished = ItemChange::delete(UNFINISHED, id).expect(expected);
-            let finished = ItemChange::put(FINISHED, id, self.info.encode()).in_lane(lane);
+            let finished = self.info.put(FINISHED, None).in_lane(lane);
             let changes = if version.is_some() { changes.item(unfinished) } else { changes };
             return changes.item(finished.due_at(terms.env.timestamp_after(terms.retention)));
         }
-        let item = ItemChange::put(UNFINISHED, id, self.info.encode()).expect(expected);
+        let owner = (self.custody == Custody::Owned).then_some(terms.owner);
+        let item = self.info.put(UNFINISHED, owner).expect(expected);
         let item = ItemChange { due: self.custody.due(), ..item.in_lane(lane) };
         let leased_until = terms.env.timestamp_after(terms.lease);
         changes.item(match &self.custody {
-            Custody::Owned => item.owned_by(terms.owner).due_at(leased_until),
+            Custody::Owned => item.due_at(leased_until),
             Custody::Released { .. } | Custody::Reload { .. } => item,
             Custody::Parked(lane) => item.in_lane(lane.clone()),
         })

@@ -130,6 +130,7 @@ impl Engine {
         child.start_input = Some(payload.data.clone());
         child.parent = Some(Box::new(self.info.address(step)));
         child.is_detached = request.is_detached;
+        child.tag.clone_from(&self.info.tag);
         child.conversation = Some(self.info.continued_conversation());
         // Its first journal conflicts with that of any saga that has taken the ID since.
         child.has_run_journal = payload.id.is_some();

@@ -68,11 +68,7 @@ impl SagaInfo {
 
     /// Whether its problem describes a hold.
     pub(crate) fn is_stuck_by_hold(&self) -> bool {
-        match self.stuck_by {
-            Some(origin) => origin == StuckBy::Hold,
-            // States from before 0.2.0 lack the field. This is the only reader of their text, and serves only them.
-            None => self.problem.as_ref().is_some_and(|problem| problem.starts_with("held until ")),
-        }
+        self.stuck_by == Some(StuckBy::Hold)
     }
 
     /// Whether callers do not have to wait for the saga any longer.
@@ -194,21 +190,5 @@ mod tests {
 
         info.set_broken("the function has changed".to_owned(), DateTime::UNIX_EPOCH);
         assert!(info.needs_help());
-    }
-
-    #[test]
-    fn the_text_decides_the_condition_only_in_a_state_without_the_field() {
-        let condition = |stuck_by: Option<&str>, problem: &str| {
-            let mut state = serde_json::to_value(held_saga()).unwrap();
-            let fields = state.as_object_mut().unwrap();
-            assert_eq!(fields.remove("stuck_by"), Some("hold".into()));
-            fields.extend(stuck_by.map(|origin| ("stuck_by".to_owned(), origin.into())));
-            fields.insert("problem".to_owned(), problem.into());
-            serde_json::from_str::<SagaInfo>(&state.to_string()).unwrap().condition()
-        };
-        assert_eq!(condition(Some("hold"), "other words"), Condition::Held);
-        assert_eq!(condition(Some("breakage"), "held until noon"), Condition::Broken);
-        assert_eq!(condition(None, "held until noon"), Condition::Held);
-        assert_eq!(condition(None, "other words"), Condition::Broken);
     }
 }

@@ -62,6 +62,8 @@ impl SagaInfo {
             .with_type(self.name.clone())
             .with_correlation_id(self.conversation_id())
             .with_header(headers::SAGA_ID, self.id.clone());
+        let message =
+            self.tag.iter().fold(message, |it, tag| it.with_header(headers::TAG, tag.clone()));
         let envelope = Arc::new(Envelope::new(Address::queue("sagas"), message));
         Context::new(
             envelope,

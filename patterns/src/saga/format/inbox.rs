@@ -75,6 +75,9 @@ pub(crate) struct SignalMessage {
     pub(crate) function: Option<String>,
     /// The tenant and the input with which it starts an absent saga.
     pub(crate) start: Option<(Tenant, Value)>,
+    /// That of the saga that it starts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tag: Option<String>,
     /// Whether it also replaces a saga that has ended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) starts_again: bool,
@@ -195,6 +198,7 @@ pub(crate) fn passed_on(info: &SagaInfo, tenant: &Tenant) -> Vec<ItemChange> {
             saga: info.id.clone(),
             function: Some(info.name.clone()),
             start: start.map(|it| (tenant.clone(), it.clone())),
+            tag: None,
             starts_again: start.is_some(),
             name: name.to_owned(),
             value: value.clone(),

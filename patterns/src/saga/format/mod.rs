@@ -18,6 +18,7 @@ mod failed_attempts;
 pub(super) mod failing;
 pub(super) mod holds;
 pub(super) mod inbox;
+pub(super) mod indexes;
 mod info;
 mod input_fingerprint;
 mod inputs;
@@ -34,6 +35,7 @@ mod step_state;
 pub(super) mod storage;
 pub(super) mod trace;
 pub(super) mod unstarted;
+pub(crate) mod upgrade;
 
 pub(crate) use self::{
     condition::Condition,
@@ -58,7 +60,6 @@ pub(crate) use self::{
         FINISHED, LEVELS_IN_JOURNAL, LEVELS_IN_STATE, PAGE, UNFINISHED, check_id, commit, decode,
         encode, journal_name, read_journal, storable,
     },
-    trace::Trace,
 };
 pub use self::{
     failed_attempts::FailedAttempts,

@@ -66,8 +66,10 @@ impl Route {
         let Self::Task { submit, options, .. } = self else { return Ok(Changes::new()) };
         let mut options =
             options.as_ref().map(|it| it.0.clone()).unwrap_or_default().caused_by(cause);
-        if let Some(saga) = cause.message().headers.get(headers::SAGA_ID) {
-            options.headers.set(headers::SAGA_ID, saga.clone());
+        for name in [headers::SAGA_ID, headers::TAG] {
+            if let Some(value) = cause.message().headers.get(name) {
+                options.headers.set(name, value.clone());
+            }
         }
         submit(queue, id, data, options)
     }

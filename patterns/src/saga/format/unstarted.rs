@@ -10,11 +10,10 @@ use super::{
     journal::{Cause, JournalEntry},
     lanes::function_lane,
     storage::{UNFINISHED, encode, journal_name},
-    trace::Trace,
 };
-use crate::store::{Changes, Expected, ItemChange, Lane, Tenant};
+use crate::store::{Changes, Expected, Lane, Tenant};
 
-/// A store notifies its subscribers only of what is due by its own clock.
+/// A store wakes its subscribers only for what is due by its own clock.
 const CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(1);
 
 /// Returns the state of a saga that a client starts.
@@ -33,15 +32,12 @@ pub(crate) fn of_client(
 
 /// The commit conflicts if a saga has the ID.
 pub(crate) fn changes(info: &SagaInfo, tenant: &Tenant, now: DateTime<Utc>) -> Changes {
-    let item = ItemChange::put(UNFINISHED, &info.id, info.encode()).expect(Expected::Absent);
+    let item = info.put(UNFINISHED, None).expect(Expected::Absent);
     let lane = Lane::new(tenant.clone(), function_lane(&info.name));
     let mut changes = Changes::new().item(item.in_lane(lane).due_at(now - CLOCK_MARGIN));
     if let Some(input) = info.start_input.as_ref().filter(|_| info.has_run_journal) {
         let start = JournalEntry::new(now, Cause::Started(input.clone()));
         changes = changes.append(journal_name(&info.id), 1, encode(&start));
     }
-    Trace::current(info)
-        .map(|trace| trace.change(&info.id, now))
-        .into_iter()
-        .fold(changes, Changes::item)
+    changes
 }

@@ -39,6 +39,7 @@ pub struct SagaFunction {
     start: Arc<dyn Fn(Saga, Value) -> BoxFuture<'static, Outcome> + Send + Sync>,
     /// Marks the sets and structs in an input.
     read_input: fn(&mut Shape, &Value),
+    tag: fn(&Value) -> Option<String>,
 }
 
 impl SagaFunction {
@@ -71,7 +72,16 @@ impl SagaFunction {
                 Ok(value)
             }))
         };
-        Self { start: Arc::new(start), read_input: Shape::read_as::<I> }
+        Self { start: Arc::new(start), read_input: Shape::read_as::<I>, tag: |_| None }
+    }
+
+    /// Gives its sagas the tag of their input.
+    pub(crate) fn tag_as<I: super::SagaInput>(&mut self) {
+        self.tag = |input| from_json_value::<I>(input).ok()?.declared_tag();
+    }
+
+    pub(crate) fn tag_of(&self, input: &Value) -> Option<String> {
+        (self.tag)(input)
     }
 
     /// Adds to the shape of `input` what the function's own type says about it.

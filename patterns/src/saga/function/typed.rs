@@ -27,6 +27,15 @@ pub trait SagaInput: Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// What the function returns.
     type Output: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Returns a tag, such as a customer or an order number, by which [`SagaQuery::with_tag`](crate::saga::SagaQuery::with_tag), the
+    /// command line and the console find the saga. Its children and tasks have the same tag, unless they declare their own.
+    /// Default: none.
+    ///
+    /// The tag stays through restarts and later runs. It is readable in the store, so it should not be personal data.
+    fn declared_tag(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A saga that declares the type of its status. The derive `Saga` implements it for the option `status = Type`.

@@ -86,7 +86,7 @@ impl InboxDelivery {
             return Ok(Some(info.result.unwrap_or(Ok(Value::Null))));
         }
         info.reopen();
-        let reopened = ItemChange::put(UNFINISHED, child, info.encode()).expect(Expected::Absent);
+        let reopened = info.put(UNFINISHED, None).expect(Expected::Absent);
         let reopened =
             reopened.in_lane(store.lane(FINISHED, child).await?).due_at(DateTime::UNIX_EPOCH);
         let finished = ItemChange::delete(FINISHED, child).expect(Expected::Version(item.version));

@@ -8,13 +8,13 @@ use super::{instance::Instance, step_commits};
 use crate::{
     saga::{
         client::SagaClient,
-        format::{FINISHED, SentSignal, failing, trace},
+        format::{FINISHED, SentSignal, failing},
     },
     store::{
         Duty,
         kinds::{
             CHANGE, EXPIRED_EVENT, FAILED_ATTEMPTS, FAILING_SAGA, IDEMPOTENCY_KEY, SAGA_RECEIPT,
-            SAGA_TRACE, SENT_SIGNAL, STEP_RESULT,
+            SENT_SIGNAL, STEP_RESULT,
         },
     },
 };
@@ -27,8 +27,7 @@ impl Instance {
     /// Runs until the instance stops.
     pub(super) async fn clean_up(self: &Arc<Self>) {
         let duty = |kind| Duty::new(&self.store, kind).resting(INTERVAL);
-        let [sagas, receipts, traces, changes] =
-            [FINISHED, SAGA_RECEIPT, SAGA_TRACE, CHANGE].map(duty);
+        let [sagas, receipts, changes] = [FINISHED, SAGA_RECEIPT, CHANGE].map(duty);
         let [marks, attempts, results] = [FAILING_SAGA, FAILED_ATTEMPTS, STEP_RESULT].map(duty);
         // The marks of what steps have saved are among the idempotency keys, which a program without servers would never delete.
         let [signals, events, keys] = [SENT_SIGNAL, EXPIRED_EVENT, IDEMPOTENCY_KEY].map(duty);
@@ -44,7 +43,6 @@ impl Instance {
             receipts.run(&self.stop, || receipts.sweep(INTERVAL)),
             changes.run(&self.stop, || changes.sweep(INTERVAL)),
             results.run(&self.stop, || step_commits::sweep(&results)),
-            traces.run(&self.stop, || trace::sweep(&traces)),
             marks.run(&self.stop, || failing::sweep_marks(&marks)),
             attempts.run(&self.stop, || failing::sweep_attempts(&attempts, self.options.retention)),
         );

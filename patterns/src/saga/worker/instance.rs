@@ -31,16 +31,16 @@ use crate::{
         client::{InputKeys, Outcomes},
         engine::{Engine, Room, Trigger},
         format::{
-            Condition, JournalEntry, Lanes, PAGE, SagaInfo, SagaStatus, Trace, UNFINISHED,
-            journal_name, patches, read_journal, status_events,
+            Condition, JournalEntry, Lanes, PAGE, SagaInfo, SagaStatus, UNFINISHED, journal_name,
+            patches, read_journal, status_events,
         },
         function::SagaFunction,
         inbox::{InboxDelivery, ROUND},
         steps::Report,
     },
     store::{
-        Alarms, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Reporter, Scan,
-        Store, kinds::SAGA_MAIL,
+        Alarms, Changes, Duty, Expected, Item, ItemQuery, Lane, Next, Reporter, Scan, Store,
+        kinds::SAGA_MAIL,
     },
     work_queue::WorkQueue,
 };
@@ -94,8 +94,8 @@ impl Instance {
             return;
         }
         slot.activate(usize::MAX);
-        let trace = saga.as_ref().and_then(|(saga, _)| Trace::current(saga.info()));
-        let task = task::run(Arc::clone(self), slot, saga, trace);
+
+        let task = task::run(Arc::clone(self), slot, saga);
         let (abort, counters) = (self.abort.clone(), Arc::clone(&self.counters));
         counters.add(Count::Received);
         self.tasks.spawn(boxed(async move {
@@ -178,9 +178,9 @@ impl Instance {
             let mut changes = Changes::new();
             changes.deleted_journals.extend(info.has_run_journal.then(|| info.journal()));
             info.begin_next_run(input.clone());
-            let put = ItemChange::put(UNFINISHED, item.key, info.encode())
-                .expect(Expected::Version(item.version));
-            let put = put.owned_by(self.owner).due_at(self.env.timestamp_after(self.options.lease));
+            let put =
+                info.put(UNFINISHED, Some(self.owner)).expect(Expected::Version(item.version));
+            let put = put.due_at(self.env.timestamp_after(self.options.lease));
             match self.store.commit(changes.item(put)).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 committed => return committed,

@@ -65,8 +65,16 @@ impl Instance {
         journal: &[JournalEntry],
     ) -> Resumed {
         let function = self.functions.get(&info.name);
+        // A saga that has started this one knew only the JSON of its input.
+        let input = info.start_input.as_ref().filter(|_| info.earlier_runs == 0);
+        let tagged =
+            function.zip(input).and_then(|(function, input)| function.tag_of(input)).map(|tag| {
+                let mut info = info.clone();
+                info.tag = Some(tag);
+                info
+            });
         Engine::resume(
-            info,
+            tagged.as_ref().unwrap_or(info),
             version,
             function,
             journal,
@@ -131,5 +139,6 @@ impl Instance {
 /// Releases an item.
 fn unchanged(item: &Item) -> ItemChange {
     ItemChange::put(UNFINISHED, &item.key, item.data.clone())
+        .indexed_by(SagaInfo::describe(item, false).index_keys(false))
         .expect(Expected::Version(item.version))
 }

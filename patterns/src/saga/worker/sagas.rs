@@ -137,7 +137,9 @@ impl Sagas {
         F: Fn(Saga, I) -> Fut + Send + Sync + 'static,
         Fut: Future<Output = Result<I::Output, HandlerError>> + Send + 'static,
     {
-        self.on(I::NAME, function)
+        let mut sagas = self.on(I::NAME, function);
+        sagas.functions.get_mut(I::NAME).into_iter().for_each(SagaFunction::tag_as::<I>);
+        sagas
     }
 
     /// States that a subscription [offers](crate::saga::SagaClient::offer_event) the events of this type. A saga that

@@ -127,6 +127,7 @@ impl Instance {
         let now = self.env.timestamp();
         let mut info = SagaInfo::new(start.saga_id, start.name, self.env.new_id(), now);
         info.conversation = Some(start.conversation.clone());
+        info.tag = start.tag.clone().or_else(|| function.tag_of(&start.input));
         reply.into_iter().for_each(|reply| info.add_reply(reply.clone()));
         let check = |entry: &JournalEntry| self.steps.check_entry(entry);
         Engine::start(info, function, start.input.clone(), self.options.hold_time, now, check)

@@ -25,7 +25,7 @@ use crate::{
             Awaited, CaughtUp, Engine, MAX_IDLE, Need, Run, STORE_RETRIES, Surroundings, Trigger,
             has_timer,
         },
-        format::{SagaInfo, Trace, read_journal, trace},
+        format::{SagaInfo, read_journal, trace},
         inbox::InboxDelivery,
     },
     store::Item,
@@ -38,12 +38,7 @@ const MAX_REPORT_TIME: Duration = Duration::from_secs(1);
 const CATCH_UP_PAUSE: TimeDelta = TimeDelta::seconds(1);
 
 /// Executes a saga until it is at rest or belongs to another instance. Without `saga`, loads it first.
-pub(super) async fn run(
-    instance: Arc<Instance>,
-    mut slot: Slot,
-    saga: Option<(Engine, Family)>,
-    mut trace: Option<Trace>,
-) {
+pub(super) async fn run(instance: Arc<Instance>, mut slot: Slot, saga: Option<(Engine, Family)>) {
     let (mut saga, family) = saga.unzip();
     let mut family = family.unwrap_or_default();
     let mut unstored = None;
@@ -54,7 +49,7 @@ pub(super) async fn run(
         };
         let mut released = None;
         if let Some(saga) = loaded {
-            let span = trace::span(&*instance.store, saga.info(), trace.take()).await;
+            let span = trace::span(saga.info());
             let mut task = Task {
                 instance: &instance,
                 slot: &mut slot,

@@ -6,13 +6,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result, Transport, recording::DatabaseId};
-use tokio::sync::watch;
+
 use uuid::Uuid;
 
 use super::{Applicant, Use};
 use crate::store::{
-    Backlog, Changes, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
-    OutlookQuery, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant,
+    Backlog, Changes, EventQuery, Indexed, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
+    OutlookQuery, QueuedMessage, Store, StoredEvent, Tenant, Topics, WakeUps,
 };
 
 /// For the crate `postrider`.
@@ -134,14 +134,14 @@ impl Store for GuardedStore {
         self.inner.backlog_up_to(kind, max).await
     }
 
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>> {
         self.check(Use::Read).await?;
         self.inner.search(search).await
     }
 
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>> {
         self.check(Use::Read).await?;
-        self.inner.count_sagas(kind, group).await
+        self.inner.count_range(search).await
     }
 
     async fn commit(&self, changes: Changes) -> Result<()> {
@@ -171,8 +171,8 @@ impl Store for GuardedStore {
         self.inner.reassign(from, to).await
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.inner.subscribe()
+    fn subscribe(&self, topics: Topics) -> WakeUps {
+        self.inner.subscribe(topics)
     }
 
     fn poll_interval(&self, kind: &str) -> Duration {

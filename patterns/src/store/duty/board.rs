@@ -1,6 +1,6 @@
-//! What the duties of one store share in a process: the last poll, and their reports.
+//! What the duties and the waiting callers of one store share in a process: the last poll, and the reports.
 //!
-//! It has no task. Whoever first needs a newer outlook asks the store, for all kinds that anyone has asked about.
+//! Whoever first needs a newer outlook asks the store, for all kinds that anyone has asked about and for all [watches](super::watch).
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use std::{
 use postrider_core::{Env, Escaped, sync::lock};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::report::Reports;
+use super::{report::Reports, watch::Watches};
 use crate::store::{Outlook, OutlookQuery, Store, kinds::OUTBOX, needs_polling};
 
 /// With the address of each store, which no other store can have while the board keeps it.
@@ -24,6 +24,7 @@ pub(crate) struct Board {
     /// Held during a poll.
     polling: tokio::sync::Mutex<()>,
     reports: Mutex<Reports>,
+    pub(super) watches: Watches,
 }
 
 #[derive(Default)]
@@ -41,8 +42,9 @@ impl Board {
         boards.retain(|it| it.1.strong_count() > 0);
         let known = boards.iter().filter(|it| it.0 == address).find_map(|it| it.1.upgrade());
         known.unwrap_or_else(|| {
-            let (poll, polling, reports) = Default::default();
-            let board = Arc::new(Self { store: Arc::clone(store), poll, polling, reports });
+            let (poll, polling, reports, watches) = Default::default();
+            let board =
+                Arc::new(Self { store: Arc::clone(store), poll, polling, reports, watches });
             boards.push((address, Arc::downgrade(&board)));
             board
         })
@@ -71,7 +73,7 @@ impl Board {
 
     /// Returns a number that changes with the items of a kind, if the store has one. Cancellation safe.
     pub(crate) async fn versions(&self, kind: &str) -> Option<u64> {
-        self.outlook(&OutlookQuery::new(kind).with_versions()).await.0.versions
+        self.outlook(&OutlookQuery::new(kind).with_versions()).await.0.mark
     }
 
     /// Waits until the outlook of a kind is wanted or unknown. Two looks are at least `pause` apart. Cancellation safe.
@@ -90,7 +92,7 @@ impl Board {
     }
 
     /// Also returns until when the outlook is the same, if it is shared.
-    async fn outlook(&self, query: &OutlookQuery) -> (Outlook, Option<Instant>) {
+    pub(super) async fn outlook(&self, query: &OutlookQuery) -> (Outlook, Option<Instant>) {
         if !self.is_polled() {
             return (Outlook::UNKNOWN, None);
         }
@@ -113,7 +115,7 @@ impl Board {
         let mut poll = lock(&self.poll);
         let valid_until = poll.valid_until.filter(|it| Env::system().now() < *it);
         match poll.queries.get(&query.kind) {
-            Some((known, answer)) if known.sums_versions || !query.sums_versions => {
+            Some((known, answer)) if known.mark.is_some() || query.mark.is_none() => {
                 Some(((*answer)?, Some(valid_until?)))
             }
             _ => {
@@ -126,8 +128,12 @@ impl Board {
     async fn poll(&self, interval: Duration) {
         let queries: Vec<_> = lock(&self.poll).queries.values().map(|it| it.0.clone()).collect();
         let next = Env::system().deadline(interval);
+        let watched = self.watches.regular_questions();
+        let marks = watched.queries.len();
+        let answers = self.store.outlook(&[&watched.queries[..], &queries].concat()).await;
+        self.watches.answer(watched, &answers);
         // After an error, the duties make their own calls, and report what fails.
-        let answers = self.store.outlook(&queries).await.unwrap_or_else(|error| {
+        let answers = answers.unwrap_or_else(|error| {
             tracing::debug!(error = %Escaped(&error), "store not polled");
             lock(&self.poll).failed_at = Some(Env::system().now());
             Vec::new()
@@ -135,7 +141,7 @@ impl Board {
         let mut poll = lock(&self.poll);
         for (index, query) in queries.iter().enumerate() {
             if let Some(known) = poll.queries.get_mut(&query.kind).filter(|it| it.0 == *query) {
-                known.1 = Some(answers.get(index).copied().unwrap_or(Outlook::UNKNOWN));
+                known.1 = Some(answers.get(marks + index).copied().unwrap_or(Outlook::UNKNOWN));
             }
         }
         // A slow store gets a pause between two polls.

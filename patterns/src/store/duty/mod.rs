@@ -2,7 +2,7 @@
 //!
 //! A pattern provides the function for one round. All duties follow these rules:
 //!
-//! - **Waking.** A duty waits for a notification, an alarm, or due items. The duties of a store [share one poll](board).
+//! - **Waking.** A duty waits for a wake-up, an alarm, or due items. The duties of a store [share one poll](board).
 //! - **Failing.** A failed round is repeated after a short pause, and only the first failure in a row is a warning.
 //! - **Reporting.** Lasting failures and unreadable items are [problems](report) of each service with the store.
 //! - **Stopping.** A stop does not interrupt a round, because the store could still complete its claim.
@@ -14,6 +14,7 @@ mod board;
 mod report;
 mod sweep;
 mod table;
+mod watch;
 
 use std::{
     future::pending,
@@ -24,9 +25,9 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Env, Error, ErrorKind, Result, sync::lock};
 use tokio::{
-    sync::{Notify, watch},
+    sync::Notify,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -38,14 +39,15 @@ pub(crate) use self::{
     alarms::Alarms,
     board::Board,
     report::{Reporter, Trouble},
+    watch::{Known, known},
 };
-use super::{Item, Lane, Store};
+use super::{Item, Lane, Pace, Store, Topics, WakeUps};
 use crate::background::Backoff;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
 
-/// The longest pause between a notification and its round. Without it, each commit would cause a claim. It is random, so that
-/// each instance has the same chance.
+/// The longest pause between a wake-up and its round under a steady load. Without it, each commit would cause a claim. It is
+/// random, so that each instance has the same chance.
 const MAX_GATHER_TIME: Duration = Duration::from_millis(40);
 
 /// When the next round follows.
@@ -74,6 +76,7 @@ pub(crate) struct Duty<'a> {
     alarms: Option<&'a Alarms>,
     /// Ends the gathering, if there is one.
     known_work: Option<(&'a Notify, &'a Env)>,
+    pace: Mutex<Pace>,
     claimed: Mutex<Claimed>,
 }
 
@@ -94,6 +97,7 @@ impl<'a> Duty<'a> {
             is_prompt: false,
             alarms: None,
             known_work: None,
+            pace: Mutex::default(),
             claimed: Mutex::default(),
         }
     }
@@ -104,13 +108,13 @@ impl<'a> Duty<'a> {
         self
     }
 
-    /// Also starts a round after each notification. A busy database sends one for each message.
+    /// Also starts a round after each commit that makes an item of its kind due, in any process.
     pub(crate) const fn prompt(mut self) -> Self {
         self.is_prompt = true;
         self
     }
 
-    /// As [`prompt`](Self::prompt), but waits a moment for more work, unless this process has announced its own.
+    /// As [`prompt`](Self::prompt), but under a steady load waits a moment for more work, unless this process has announced its own.
     pub(crate) const fn gathering(mut self, known_work: &'a Notify, env: &'a Env) -> Self {
         self.known_work = Some((known_work, env));
         self.prompt()
@@ -179,9 +183,9 @@ impl<'a> Duty<'a> {
     ) where
         F: Future<Output = Result<Next>>,
     {
-        let (mut work, mut backoff) = (self.store().subscribe(), BACKOFF);
+        let (mut work, mut backoff) = (self.store().subscribe(Topics::work(self.kind)), BACKOFF);
         while !stop.is_cancelled() {
-            work.mark_unchanged();
+            work.take();
             let result = round().await;
             let is_conflict = result.as_ref().is_err_and(|it| it.kind() == ErrorKind::Conflict);
             let limit = match self.check(result) {
@@ -207,7 +211,7 @@ impl<'a> Duty<'a> {
     /// Waits for the next round. It is not generic, so that all duties share its code.
     async fn wait(
         &self,
-        work: &mut watch::Receiver<()>,
+        work: &mut WakeUps,
         stop: &CancellationToken,
         wake: Pin<&mut (dyn Future<Output = ()> + Send)>,
         limit: Option<Duration>,
@@ -229,7 +233,7 @@ impl<'a> Duty<'a> {
         }
     }
 
-    async fn wait_for_work(&self, work: &mut watch::Receiver<()>) {
+    async fn wait_for_work(&self, work: &mut WakeUps) {
         let board = self.reporter.board();
         if !self.rest.is_zero() {
             sleep(self.rest).await;
@@ -241,7 +245,7 @@ impl<'a> Duty<'a> {
         };
         tokio::select! {
             biased;
-            Ok(()) = work.changed(), if self.is_prompt || !board.is_polled() => {}
+            _woken = work.next(), if self.is_prompt || !board.is_polled() => {}
             () = polled => {}
         }
     }
@@ -252,7 +256,9 @@ impl<'a> Duty<'a> {
     }
 
     async fn gather(&self) {
-        if let Some((known, env)) = self.known_work {
+        if let Some((known, env)) = self.known_work
+            && !lock(&self.pace).delay(Pace::WAKE_UPS).is_zero()
+        {
             let time = MAX_GATHER_TIME.mul_f64(env.random_unit());
             let _elapsed = timeout(time, known.notified()).await;
         }

@@ -3,7 +3,7 @@ mod outbox;
 
 use std::{
     any::Any,
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt, iter,
     ops::Bound,
     sync::{Mutex, MutexGuard, PoisonError},
@@ -14,14 +14,14 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result};
-use tokio::sync::watch;
+
 use uuid::Uuid;
 
 use self::{items::Items, outbox::Outbox};
 use super::{
-    Backlog, Changes, EventQuery, Item, ItemChange, ItemQuery, ItemSearch, Lane, OutboxQuery,
-    Outlook, OutlookQuery, QueuedMessage, SagaGroup, Store, StoredEvent, Tenant, check_stream,
-    encode_envelope, kinds,
+    Backlog, Changes, EventQuery, Indexed, Item, ItemChange, ItemQuery, ItemSearch, Lane, Mark,
+    OutboxQuery, Outlook, OutlookQuery, QueuedMessage, Store, StoredEvent, Subscribers, Tenant,
+    Topics, WakeUps, category_of, check_stream, encode_envelope, kinds, within_bytes,
 };
 
 /// Keeps durable state in the memory of this process, for tests and simulations. It is lost when the process ends.
@@ -29,7 +29,7 @@ use super::{
 pub struct InMemoryStore {
     env: Env,
     state: Mutex<State>,
-    work: watch::Sender<()>,
+    subscribers: Subscribers,
 }
 
 #[derive(Default)]
@@ -38,6 +38,8 @@ struct State {
     last_position: u64,
     /// The positions of the events of each stream.
     streams: HashMap<String, Vec<u64>>,
+    /// The same for each category.
+    categories: HashMap<String, BTreeSet<u64>>,
     journals: BTreeMap<String, Vec<Bytes>>,
     kinds: BTreeMap<String, Items>,
     outbox: Outbox,
@@ -80,7 +82,11 @@ impl Store for InMemoryStore {
     async fn commit(&self, changes: Changes) -> Result<()> {
         let mut changes = changes.into_prepared()?;
         // Future work, too, because it may be due before the end of a `poll_interval`.
-        let creates_work = changes.creates_work(DateTime::<Utc>::MAX_UTC);
+        let mut topics = Topics::of(&changes, DateTime::<Utc>::MAX_UTC);
+        // Nothing polls this store, so a duty also needs a wake-up if its work depends on another kind.
+        if topics.meets(Topics::WORK | Topics::EVENTS) {
+            topics |= Topics::WORK;
+        }
         let messages = changes.messages.drain(..).map(|message| {
             Ok((message.tenant, message.key, Bytes::from(encode_envelope(&message.envelope)?)))
         });
@@ -91,22 +97,36 @@ impl Store for InMemoryStore {
         state.check_items(&changes)?;
         state.apply(changes, messages);
         drop(state);
-        if creates_work {
-            self.work.send_replace(());
-        }
+        self.subscribers.wake(topics);
         Ok(())
     }
 
     async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
         let state = self.state();
-        let Some(stream) = &query.stream else {
-            let events = state.events.range((Bound::Excluded(query.after), Bound::Unbounded));
-            return Ok(select(events, query).map(|(_, event)| event.clone()).collect());
+        let later = (Bound::Excluded(query.after), Bound::Unbounded);
+        let positions: Vec<_> = match &query.stream {
+            Some(stream) => {
+                let stream = state.streams.get(stream).map_or(&[][..], Vec::as_slice);
+                let after = usize::try_from(query.after).unwrap_or(usize::MAX).min(stream.len());
+                select(stream[after..].iter(), query).collect()
+            }
+            None if query.categories.is_empty() => {
+                select(state.events.range(later).map(|(position, _)| position), query).collect()
+            }
+            None => {
+                let categories = query.categories.iter().filter_map(|it| state.categories.get(it));
+                let all: BTreeSet<_> =
+                    categories.flat_map(|it| select(it.range(later), query)).collect();
+                select(all.into_iter(), query).collect()
+            }
         };
-        let stream = state.streams.get(stream).map_or(&[][..], Vec::as_slice);
-        let after = usize::try_from(query.after).unwrap_or(usize::MAX).min(stream.len());
-        let positions = select(stream[after..].iter(), query);
-        Ok(positions.map(|position| state.events[position].clone()).collect())
+        let mut fits = within_bytes(query.max_bytes);
+        let events = positions.into_iter().map(|position| state.events[position].clone());
+        let mut events: Vec<_> = events.take_while(|event| fits(event.data.len())).collect();
+        if !query.needs_origins {
+            events.iter_mut().for_each(|event| event.record.origin = None);
+        }
+        Ok(events)
     }
 
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
@@ -137,13 +157,13 @@ impl Store for InMemoryStore {
         let Some(items) = state.kinds.get_mut(kind) else { return Ok(()) };
         items.renew(owner, due);
         if lease.is_zero() {
-            self.work.send_replace(());
+            self.subscribers.wake(Topics::WORK);
         }
         Ok(())
     }
 
-    fn subscribe(&self) -> watch::Receiver<()> {
-        self.work.subscribe()
+    fn subscribe(&self, topics: Topics) -> WakeUps {
+        self.subscribers.subscribe(topics)
     }
 
     /// The exact time, so that tests on virtual time do not poll for weeks.
@@ -162,7 +182,7 @@ impl Store for InMemoryStore {
             Outlook::new(
                 has_messages || items.is_some_and(|it| it.len() > 0),
                 has_messages || items.is_some_and(|it| it.has_due(now)),
-                query.sums_versions.then(|| items.map_or(0, Items::versions)),
+                query.mark.as_ref().map(|mark| state.mark(&query.kind, mark).unwrap_or(0)),
             )
         };
         Ok(queries.iter().map(answer).collect())
@@ -234,14 +254,18 @@ impl Store for InMemoryStore {
         Ok(lanes.map(|it| Backlog::new(it.lane, it.count.min(max))).collect())
     }
 
-    async fn search(&self, search: &ItemSearch) -> Result<Option<Vec<Item>>> {
-        Ok(Some(
-            self.state().kinds.get(search.kind).map(|it| it.search(search)).unwrap_or_default(),
-        ))
+    async fn search(&self, search: &ItemSearch) -> Result<Vec<Indexed>> {
+        let state = self.state();
+        let mut fits = within_bytes(if search.needs_data { search.max_bytes } else { usize::MAX });
+        let found = state.kinds.get(&search.kind).into_iter().flat_map(|it| it.search(search));
+        let found = found.map(|(key, stored)| Indexed::new(key.to_vec(), stored.item.clone()));
+        Ok(found.take_while(|found| fits(found.item.data.len())).collect())
     }
 
-    async fn count_sagas(&self, kind: &str, group: SagaGroup) -> Result<Vec<Backlog>> {
-        Ok(count(self.state().kinds.get(kind).into_iter().flat_map(|items| items.lanes_in(group))))
+    async fn count_range(&self, search: &ItemSearch) -> Result<Vec<Backlog>> {
+        let state = self.state();
+        let found = state.kinds.get(&search.kind).into_iter().flat_map(|it| it.search(search));
+        Ok(count(found.map(|(_, stored)| &stored.lane)))
     }
 
     async fn reassign(&self, from: &Tenant, to: &Tenant) -> Result<u64> {
@@ -251,7 +275,7 @@ impl Store for InMemoryStore {
         let items: u64 = kinds.map(|(_, items)| items.reassign(from, to)).sum();
         let messages = state.outbox.reassign(from, to);
         drop(state);
-        self.work.send_replace(());
+        self.subscribers.wake(Topics::WORK);
         Ok(items + messages)
     }
 }
@@ -275,6 +299,14 @@ fn select<T>(
 }
 
 impl State {
+    fn mark(&self, kind: &str, mark: &Mark) -> Option<u64> {
+        match mark {
+            Mark::Versions => self.kinds.get(kind).map(Items::versions),
+            Mark::Item(key) => self.kinds.get(kind)?.version(key),
+            Mark::NewestEvent if kind.is_empty() => self.events.keys().next_back().copied(),
+            Mark::NewestEvent => self.categories.get(kind)?.last().copied(),
+        }
+    }
     fn check_streams(&self, changes: &Changes) -> Result<()> {
         let version = |stream: &str| self.streams.get(stream).map_or(0, Vec::len) as u64;
         for (stream, expected) in &changes.expected_streams {
@@ -320,11 +352,13 @@ impl State {
             self.last_position += 1;
             let position = self.last_position;
             self.streams.entry(record.stream.clone()).or_default().push(position);
+            self.categories.entry(category_of(&record.stream).into()).or_default().insert(position);
             self.events.insert(position, StoredEvent { position, record });
         }
         for stream in changes.erased_streams {
             for position in self.streams.remove(&stream).unwrap_or_default() {
                 self.events.remove(&position);
+                self.categories.entry(category_of(&stream).into()).or_default().remove(&position);
             }
         }
         for append in changes.appends {

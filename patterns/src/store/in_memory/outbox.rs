@@ -40,9 +40,11 @@ impl Outbox {
             }
             None => Box::new(self.by_id.range(after).map(|(_, message)| message)),
         };
+        let mut fits = crate::store::within_bytes(query.max_bytes);
         messages
             .filter(|(it, tenant)| query.selects(tenant, &it.key))
             .take(query.max)
+            .take_while(|(it, _)| fits(it.data.len()))
             .map(|(it, tenant)| {
                 QueuedMessage::new(it.clone(), tenant.clone(), self.previous(it, tenant))
             })

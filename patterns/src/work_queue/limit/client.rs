@@ -175,7 +175,9 @@ impl ParkedTasks {
 
     /// Reads on from `cursor`, which is `None` at the end. The page can be empty before that.
     async fn page(&self, queue: &Lane, cursor: &mut Option<String>) -> Result<Vec<Item>> {
-        let query = ItemQuery::new(PARKED_TASK, PAGE).with_after(cursor.take().unwrap_or_default());
+        let mut query =
+            ItemQuery::new(PARKED_TASK, PAGE).with_after(cursor.take().unwrap_or_default());
+        query.max_bytes = crate::store::PAGE_BYTES;
         let (page, suffix) = (self.store.items(&query).await?, suffix_of(&queue.name));
         let mut own = Vec::new();
         for tasks in page.chunk_by(|a, b| line_of(a) == line_of(b)) {
@@ -190,7 +192,7 @@ impl ParkedTasks {
                 Some(false) => format!("{line}0"),
                 _ => tasks[tasks.len() - 1].key.clone(),
             };
-            *cursor = (page.len() == PAGE).then_some(last);
+            *cursor = query.is_full(&page).then_some(last);
         }
         Ok(own)
     }

@@ -9,8 +9,9 @@ use super::{
     usage::IMPLAUSIBLE,
 };
 use crate::store::{
-    Changes, Expected, Finder, Item, ItemChange, decode, is_ahead,
+    Changes, Expected, Item, ItemChange, ItemQuery, decode, is_ahead,
     kinds::{LIMIT_LINE, RESUMED_TASK},
+    visit_items,
 };
 
 pub(super) async fn repair(limiter: &Limiter) -> Result<()> {
@@ -35,12 +36,15 @@ pub(super) async fn repair(limiter: &Limiter) -> Result<()> {
 
 /// Returns the items that are due more than `time` from now.
 async fn due_after(buckets: &Buckets, kind: &'static str, time: Duration) -> Result<Vec<Item>> {
-    let mut finder = Finder::due_from(kind, Some(buckets.env.timestamp_after(time)));
+    let mut query = ItemQuery::new(kind, 0);
+    query.due_from = Some(buckets.env.timestamp_after(time));
     let mut found = Vec::new();
-    while !finder.has_ended() {
-        let page = finder.next(&*buckets.store).await?.into_iter().map(|(_, item)| item);
+    visit_items(&*buckets.store, query, |item| {
         let latest = buckets.env.timestamp_after(time);
-        found.extend(page.filter(|it| it.due.is_some_and(|due| is_ahead(due, latest))));
-    }
+        if item.due.is_some_and(|due| is_ahead(due, latest)) {
+            found.push(item);
+        }
+    })
+    .await?;
     Ok(found)
 }

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::{
     SubmissionKey, Tasks,
     dispatch::{Messages, Submission, with_id},
-    key_end,
     record::Record,
     records::Records,
     submission_key::RETENTION,
@@ -139,11 +138,9 @@ pub(super) async fn take_turn(
             return Ok(if started == own { Verdict::Run } else { Verdict::Skip });
         }
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
-        let data = encode(&Key { task: id.to_owned(), sequence: Some(own), ..Key::default() })?;
-        let change = ItemChange::put(TASK_KEY, &*key, data).expect(expected);
-        let end = key_end::after_task(&key, task, records.now())?;
-        let changes = Changes::new().item(change.due_at(records.now() + RETENTION)).item(end);
-        match records.store.commit(changes).await {
+        let started = Key { task: id.to_owned(), sequence: Some(own), ..Key::default() };
+        let change = started.put_at_start(&key, task, records.now(), records.now() + RETENTION)?;
+        match records.store.commit(Changes::new().item(change.expect(expected))).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             committed => return committed.map(|()| Verdict::Run),
         }

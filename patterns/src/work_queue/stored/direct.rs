@@ -26,9 +26,10 @@ impl Recording for TaskRecords {
     }
 
     fn record(&self, envelope: &Envelope) -> Result<NewItem> {
-        let ItemChange { kind, key, data, owner, .. } =
+        let ItemChange { kind, key, data, index_keys, .. } =
             Submission(envelope).record(&self.tenant)?;
-        Ok(NewItem { kind, key, data: data.unwrap_or_default(), owner })
+        let index_keys = index_keys.all().map(|key| key.map(<[u8]>::to_vec));
+        Ok(NewItem { kind, key, data: data.unwrap_or_default(), index_keys })
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
         BATCH, Changes, Duty, Expected, Item, ItemChange, Lane, Next, Store, Tenant, decode,
         decode_envelope, encode, encode_envelope,
         kinds::{TASK, TASK_DISPATCH},
-        needs_polling, with_clock_of,
+        with_clock_of,
     },
 };
 
@@ -68,12 +68,23 @@ impl Submission<'_> {
         self.record_with(tenant, copy)
     }
 
+    /// As [`record`](Self::record), for a task that waits in the store. The search for lost tasks does not watch it yet.
+    pub(super) fn unwatched_record(self, tenant: &Tenant) -> Result<ItemChange> {
+        self.queued(tenant).put(self.id(), None)
+    }
+
+    fn queued(self, tenant: &Tenant) -> Record {
+        let Envelope { address, message, .. } = self.0;
+        Record::queued(
+            message,
+            tenant,
+            address.routing_key(),
+            message.timestamp.unwrap_or_default(),
+        )
+    }
+
     fn record_with(self, tenant: &Tenant, copy: Option<Bytes>) -> Result<ItemChange> {
-        let Envelope { address, message, delay, .. } = self.0;
-        let time = message.timestamp.unwrap_or_default();
-        let record =
-            Record { copy, ..Record::queued(message, tenant, address.routing_key(), time) };
-        record.expected_after(*delay).put(self.id(), None)
+        Record { copy, ..self.queued(tenant) }.expected_after(self.0.delay).put(self.id(), None)
     }
 }
 
@@ -183,9 +194,7 @@ impl<'a> Dispatch<'a> {
 
     fn rest(&self, envelopes: Vec<&Envelope>, due: DateTime<Utc>) -> Result<ItemChange> {
         if envelopes.is_empty() {
-            // A store in memory is not polled, and a due time notifies its subscribers of the new tasks.
-            let due = (!needs_polling(self.store)).then_some(due);
-            return Ok(ItemChange { due, ..ItemChange::delete(TASK_DISPATCH, &*self.key) });
+            return Ok(ItemChange::delete(TASK_DISPATCH, &*self.key));
         }
         Ok(self.copy(envelopes.into_iter())?.due_at(due))
     }

@@ -2,9 +2,13 @@
 
 use postrider_core::{Message, Result};
 
-use super::{marks::stored_id, record::queue_owner, records::Versioned};
+use super::{
+    indexes::{queue_key, watched},
+    marks::stored_id,
+    records::Versioned,
+};
 use crate::{
-    store::{ItemQuery, Lane, Pages, Store, kinds::TASK},
+    store::{Lane, Pages, Store},
     version,
     work_queue::limit::visit_parked,
 };
@@ -28,8 +32,8 @@ pub(crate) async fn visit_waiting(
     is_wanted: impl Fn(Form<'_>) -> bool + Sync,
     mut visit: impl FnMut(Form<'_>) + Send,
 ) -> Result<()> {
-    let query = ItemQuery::new(TASK, 0).owned_by(queue_owner(&lane.tenant, queue));
-    while let Some(page) = stored.next(store, &query).await? {
+    let unfinished = watched(&queue_key(&lane.tenant, queue));
+    while let Some(page) = stored.next_in(store, unfinished.search(0)).await? {
         for item in page {
             let Ok(Versioned { record, .. }) = Versioned::decode(&item) else { continue };
             let form = Form {

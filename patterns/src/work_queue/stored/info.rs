@@ -30,6 +30,8 @@ pub struct TaskInfo {
     pub queue: String,
     /// The [type](crate::Task::TYPE) of the task.
     pub task_type: String,
+    /// The [tag](crate::SubmitOptions::with_tag). That of a kept command names its entity, as in `account/7`.
+    pub tag: Option<String>,
     /// The status.
     pub status: StoredStatus,
     /// The latest delivery attempt, starting at 1. It is 0 before the first one.
@@ -81,6 +83,7 @@ impl TaskInfo {
             tenant: record.tenant,
             queue: record.queue,
             task_type: record.task_type,
+            tag: record.tag,
             status: record.status,
             attempt: record.attempt,
             is_cancelling: record.has_cancellation && !is_finished,
@@ -186,6 +189,7 @@ impl TaskInfo {
         let has = |own: &str| search::find(own, text).is_some();
         has(self.id.as_str())
             || has(&self.task_type)
+            || self.tag.as_deref().is_some_and(has)
             || self.latest_error().is_some_and(|error| has(&error.to_string()))
             || self.excerpt.iter().any(|it| has(&it.headers) || has(&it.body_text()))
     }
@@ -220,11 +224,13 @@ pub struct TaskQuery {
     pub queue: Option<String>,
     /// The status. Default: any.
     pub status: Option<StoredStatus>,
-    /// A text in the ID, the type, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
+    /// A text in the ID, the type, the tag, the error, the first KiB of the body, or the first 512 bytes of the task's own headers
     /// (as `name=value`), in any case. A number must match completely. Default: any.
     pub text: Option<String>,
     /// The [type](crate::Task::TYPE). Default: any.
     pub task_type: Option<String>,
+    /// The whole [tag](TaskInfo::tag). Default: any or none.
+    pub tag: Option<String>,
     /// The code of the [latest error](TaskInfo::latest_error). Default: any.
     pub error_code: Option<String>,
     /// The earliest time of the [last change](TaskInfo::updated_at). Default: any.
@@ -237,10 +243,9 @@ pub struct TaskQuery {
     pub due_after: Option<DateTime<Utc>>,
     /// The page begins after this ID, or after the [`next`](TaskPage::next) of a page. Default: at the first task.
     pub after: Option<MessageId>,
-    /// Whether to begin with the tasks that have changed last, to the second. Default: false.
+    /// Whether to begin with the tasks that have changed last. Default: false.
     ///
-    /// Among themselves, queued tasks are in the descending order of their IDs, and done ones in that of the end of their retention.
-    /// A task that changes between two pages can be missed. [`after`](Self::after) must be the `next` of a page. A store without [indexes](crate::Store::search) reads all tasks.
+    /// A task that changes between two pages can be missed. [`after`](Self::after) must be the `next` of a page.
     pub newest_first: bool,
     /// The maximum number of tasks, at least 1. Default: 100.
     pub max: usize,
@@ -253,6 +258,7 @@ impl Default for TaskQuery {
             status: None,
             text: None,
             task_type: None,
+            tag: None,
             error_code: None,
             since: None,
             before: None,
@@ -291,6 +297,13 @@ impl TaskQuery {
     #[must_use]
     pub fn with_type(mut self, task_type: impl Into<String>) -> Self {
         self.task_type = Some(task_type.into());
+        self
+    }
+
+    /// Sets [`tag`](Self::tag).
+    #[must_use]
+    pub fn with_tag(mut self, tag: impl Into<String>) -> Self {
+        self.tag = Some(tag.into());
         self
     }
 
@@ -333,6 +346,7 @@ impl TaskQuery {
         self.queue.as_ref().is_none_or(|it| *it == task.queue)
             && self.status.is_none_or(|it| it == task.status)
             && self.task_type.as_ref().is_none_or(|it| *it == task.task_type)
+            && (self.tag.is_none() || self.tag == task.tag)
             && self
                 .error_code
                 .as_ref()

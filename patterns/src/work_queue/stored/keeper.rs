@@ -16,8 +16,7 @@ use crate::{
     store::{
         Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, Tenant,
         kinds::{
-            CHANGE, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_KEY_END, TASK_QUEUE,
-            TASK_WORKER,
+            CHANGE, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE, TASK_SPARE, TASK_WORKER,
         },
         with_clock_of,
     },
@@ -211,11 +210,11 @@ impl Work {
             let duty = self.duty(kind);
             duty.run(never, || duty.sweep(CLEANUP_LEASE)).await;
         };
-        let [tasks, key_ends] = [TASK, TASK_KEY_END].map(|kind| self.duty(kind));
+        let [tasks, keys] = [TASK, TASK_KEY].map(|kind| self.duty(kind));
         tokio::join!(
             tasks.run(never, || tasks.sweep_with(CLEANUP_LEASE, unless_awaited)),
-            key_ends.run(never, || key_end::sweep(&key_ends)),
-            join_all([TASK_KEY, TASK_WORKER, TASK_ANSWER, CHANGE].map(sweep)),
+            keys.run(never, || key_end::sweep(&keys)),
+            join_all([TASK_SPARE, TASK_WORKER, TASK_ANSWER, CHANGE].map(sweep)),
         );
     }
 }

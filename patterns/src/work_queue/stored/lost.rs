@@ -8,22 +8,21 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use postrider_core::{Capability, ErrorKind, Escaped, QueueInfo, Result, Transport};
 use tokio::{sync::Notify, time::sleep};
-use uuid::Uuid;
 
 use super::{
     dispatch::Messages,
+    indexes::{queue_key, watched},
     marks,
-    record::queue_owner,
     records::{Records, Versioned},
     roll_call::{self, Answers},
     spare,
-    suspects::{Cursor, Suspects},
+    suspects::Suspects,
 };
 use crate::{
     consumer::{MAX_PASS_DELAY, Obstacle, Obstacles, Unhandled},
     store::{
-        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, MANY, Reporter, Tenant,
-        decode_envelope, encode, encode_envelope, is_ahead,
+        Alarms, Changes, Expected, ItemChange, ItemQuery, Lane, MANY, Position, Reporter, Tenant,
+        Topics, decode_envelope, encode, encode_envelope, is_ahead,
         kinds::{PARKED_TASK, TASK, TASK_DISPATCH, TASK_SEARCH},
         needs_polling,
     },
@@ -81,12 +80,12 @@ enum Fate {
 impl Search<'_> {
     pub(super) async fn run(&self) -> Infallible {
         let (store, env) = (&self.records.store, self.transport.env());
-        let mut changes = store.subscribe();
+        let mut changes = store.subscribe(Topics::WORK | Topics::items(TASK));
         let reporter = Reporter::new(store, "lost tasks not searched").about(self.queue);
         let (mut cursor, mut undecided, mut quiet_since) = (None, None, env.now());
         sleep(INTERVAL).await;
         loop {
-            changes.mark_unchanged();
+            changes.take();
             let round = reporter.check(self.round(&mut cursor).await);
             if !matches!(round, Some(Round::Undecided(..))) {
                 undecided = None;
@@ -106,7 +105,7 @@ impl Search<'_> {
             };
             tokio::select! {
                 biased;
-                Ok(()) = changes.changed() => quiet_since = env.now(),
+                _woken = changes.next() => quiet_since = env.now(),
                 () = self.noticed.notified() => quiet_since = env.now(),
                 () = sleep(rest.saturating_sub(INTERVAL)) => {}
             }
@@ -127,12 +126,12 @@ impl Search<'_> {
         self.obstacles.add(Obstacle { queue: queue.to_owned(), reason })
     }
 
-    async fn round(&self, cursor: &mut Option<Cursor>) -> Result<Round> {
+    async fn round(&self, cursor: &mut Option<Position>) -> Result<Round> {
         let Self { transport, records, queue, .. } = *self;
         let (tenant, env) = (Tenant::of(transport), transport.env());
-        let owner = queue_owner(&tenant, queue);
+        let watched = watched(&queue_key(&tenant, queue));
         if !transport.capabilities().has(Capability::QueueCounts)
-            || records.store.items(&ItemQuery::new(TASK, 1).owned_by(owner)).await?.is_empty()
+            || watched.count(&*records.store, 1).await? == 0
         {
             return Ok(Round::Idle);
         }
@@ -140,12 +139,12 @@ impl Search<'_> {
             return Ok(Round::Waiting(Duration::ZERO));
         }
         let start = env.now();
-        let mut suspects = Suspects::find(records, owner, cursor).await?;
+        let mut suspects = Suspects::find(records, &watched, cursor).await?;
         let next = suspects.next.filter(|_| suspects.is_empty());
-        if !suspects.is_empty() && !self.clear_in_turn(&mut suspects, owner, &tenant).await? {
+        if !suspects.is_empty() && !self.clear_in_turn(&mut suspects, &tenant).await? {
             return Ok(Round::Waiting(Duration::ZERO));
         }
-        // Many tasks can make the search slow, above all in a store without indexes. It then runs less often.
+        // Many tasks can make the search slow. It then runs less often.
         let rest = (env.now() - start) * PAUSE_FACTOR;
         if suspects.is_empty() {
             sleep(rest.saturating_sub(INTERVAL)).await;
@@ -158,18 +157,13 @@ impl Search<'_> {
 
     /// Removes the suspects whose messages are in the store. This can read all parked tasks. If they are many, only one
     /// process does it at a time, and marks the parked ones for all. Returns false if another process has the turn.
-    async fn clear_in_turn(
-        &self,
-        suspects: &mut Suspects,
-        owner: Uuid,
-        tenant: &Tenant,
-    ) -> Result<bool> {
+    async fn clear_in_turn(&self, suspects: &mut Suspects, tenant: &Tenant) -> Result<bool> {
         let Self { records, .. } = *self;
         let store = &*records.store;
         if store.items(&ItemQuery::new(PARKED_TASK, 1).with_skip(MANY as usize)).await?.is_empty() {
             return suspects.clear_stored(records, tenant, false).await.map(|()| true);
         }
-        let (key, now) = (owner.to_string(), records.now());
+        let (key, now) = (tenant.item_key(self.queue), records.now());
         let expected = match store.item(TASK_SEARCH, &key).await? {
             None => Expected::Absent,
             Some(turn) if turn.due.is_some_and(|end| end > now && !is_ahead(end - TURN, now)) => {
@@ -177,7 +171,9 @@ impl Search<'_> {
             }
             Some(ended) => Expected::Version(ended.version),
         };
-        let turn = ItemChange::put(TASK_SEARCH, &*key, "").due_at(now + TURN).owned_by(owner);
+        let turn = ItemChange::put(TASK_SEARCH, &*key, "").due_at(now + TURN);
+        // With an owner it is a lease, which is not due work and does not outlive a clock that was set back.
+        let turn = turn.owned_by(self.transport.env().new_id());
         match store.commit(Changes::new().item(turn.expect(expected))).await {
             Err(error) if error.kind() == ErrorKind::Conflict => return Ok(false),
             taken => taken?,

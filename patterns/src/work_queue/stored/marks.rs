@@ -40,6 +40,10 @@ pub(super) fn retention(message: &Message) -> Duration {
     seconds.map_or(DEFAULT_RETENTION, Duration::from_secs).clamp(MIN_RETENTION, MAX_RETENTION)
 }
 
+pub(super) fn tag(message: &Message) -> Option<String> {
+    message.headers.get(headers::TAG)?.as_text().map(str::to_owned)
+}
+
 pub(super) fn redrives(message: &Message) -> u64 {
     number(message, headers::REDRIVES).unwrap_or(0)
 }

@@ -20,8 +20,8 @@ use super::{
 use crate::{
     io::from_outbox,
     store::{
-        Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Store, Tenant, decode,
-        decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
+        Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Scan, Store, Tenant,
+        decode, decode_envelope, encode, encode_envelope, kinds::TASK_MERGE,
     },
     work_queue::options::Merge,
 };
@@ -89,7 +89,8 @@ pub(crate) async fn oldest_unmerged(
     store: &dyn Store,
     tenants: &[Tenant],
 ) -> Result<Option<DateTime<Utc>>> {
-    let page = store.items(&ItemQuery::new(TASK_MERGE, PAGE)).await?;
+    let page =
+        Scan::new(ItemQuery::new(TASK_MERGE, PAGE), PAGE).next(store).await?.unwrap_or_default();
     let times = page
         .iter()
         .filter_map(|it| Some((it.key.split('/').nth(1)?.parse::<i64>().ok()?, &it.key)));
@@ -146,11 +147,10 @@ impl Merger {
     /// Returns the error of an item that can never be merged. That does not stop the others, and stays visible in the status of the outbox.
     pub(in crate::work_queue) async fn merge_key(&self, name: &str) -> Result<Option<Error>> {
         let store = &self.tasks.records().store;
-        let (mut query, mut invalid) =
-            (ItemQuery::new(TASK_MERGE, PAGE).with_prefix(format!("{name}/")), None);
+        let mut pages = Scan::of(ItemQuery::new(TASK_MERGE, 0).with_prefix(format!("{name}/")));
+        let mut invalid = None;
         let newest = format!("{name}/{:020}", self.tasks.records().now().timestamp_micros() + 1);
-        loop {
-            let page = store.items(&query).await?;
+        while let Some(page) = pages.next(&**store).await? {
             for item in &page {
                 match Box::pin(self.merge(item)).await {
                     Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -160,11 +160,11 @@ impl Merger {
                 }
             }
             // Steady commits to one key must not hold up the others.
-            let Some(last) = page.get(PAGE - 1).filter(|it| it.key < newest) else {
-                return Ok(invalid);
-            };
-            query.after.clone_from(&last.key);
+            if page.last().is_some_and(|last| last.key >= newest) {
+                break;
+            }
         }
+        Ok(invalid)
     }
 
     async fn merge(&self, item: &Item) -> Result<()> {

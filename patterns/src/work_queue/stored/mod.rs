@@ -12,10 +12,12 @@ mod edit;
 mod excerpt;
 mod failures;
 mod forms;
+mod indexes;
 mod info;
 mod keeper;
 mod key_end;
 mod line;
+mod list_plan;
 mod listing;
 mod lost;
 mod marks;
@@ -41,8 +43,8 @@ mod suspects;
 mod tasks;
 mod turns;
 mod unique_key;
+pub(crate) mod upgrade;
 mod urgency;
-mod waiters;
 mod waiting;
 
 pub use self::{

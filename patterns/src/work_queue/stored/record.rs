@@ -15,7 +15,7 @@ use super::{
 use crate::{
     codec::Codec,
     error::{EarlierRuns, ErrorClass, HandlerError, codes, shorten},
-    message::{derived_id, write_some_time, write_time},
+    message::{write_some_time, write_time},
     store::{Changes, Expected, ItemChange, Tenant, encode, kinds::TASK},
     version,
 };
@@ -89,6 +89,11 @@ pub(super) struct Record {
     /// Set for the step of a saga, once it has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) step: Option<StepRuns>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tag: Option<String>,
+    /// Set [while it is parked](waiting). Reading a record to change it drops this field, so any change ends that wait.
+    #[serde(default, skip_serializing_if = "Option::is_none", serialize_with = "write_some_time")]
+    pub(super) parked_until: Option<DateTime<Utc>>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -111,11 +116,6 @@ pub(super) struct Output {
 
 /// The result of a completed task, or the reason why it cannot be stored.
 pub(super) type Outcome = Result<Option<Output>, HandlerError>;
-
-/// Returns the owner by which the index of the store finds the unfinished tasks of a queue.
-pub(super) fn queue_owner(tenant: &Tenant, queue: &str) -> Uuid {
-    derived_id(["unfinished tasks", tenant.as_str(), queue].map(str::as_bytes))
-}
 
 impl Output {
     pub(super) fn within(
@@ -169,30 +169,40 @@ impl Record {
             line: None,
             is_letter_marked: false,
             step: None,
+            tag: marks::tag(message),
+            parked_until: None,
         }
     }
 
     /// Returns the change that writes the record. It is due when it can be deleted, and has an owner while that worker
-    /// should cancel its handler. Otherwise its [queue](queue_owner) owns it while its message is expected,
-    /// and it is [due far ahead](waiting) if that takes long.
+    /// should cancel its handler.
     pub(super) fn put(&self, id: &str, version: Option<u64>) -> Result<ItemChange> {
         let expected = version.map_or(Expected::Absent, Expected::Version);
         let mut change = ItemChange::put(TASK, id, encode(self)?).expect(expected);
-        change.owner = self.holder.filter(|_| self.has_cancellation).map(|holder| holder.worker);
+        change.owner = self.cancelling_worker();
         if self.is_over() {
             let seconds = self.retention_seconds.min(marks::MAX_RETENTION.as_secs());
             change.due =
                 self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
-        } else if change.owner.is_none() && (self.expected_at.is_some() || self.is_awaited) {
-            change.owner = Some(queue_owner(&self.tenant, &self.queue));
-            change.due = self.delayed_until().and_then(waiting::due_for);
         }
-        Ok(change)
+        Ok(change.indexed_by(self.index_keys()))
     }
 
-    /// Returns when the message is expected, if that is long after the last change.
-    pub(super) fn delayed_until(&self) -> Option<DateTime<Utc>> {
-        self.expected_at.filter(|expected| *expected - self.updated_at > waiting::LONG)
+    fn cancelling_worker(&self) -> Option<Uuid> {
+        self.holder.filter(|_| self.has_cancellation).map(|holder| holder.worker)
+    }
+
+    /// Whether the search for lost tasks reads it.
+    pub(super) fn is_watched(&self) -> bool {
+        !self.is_over()
+            && self.cancelling_worker().is_none()
+            && (self.expected_at.is_some() || self.is_awaited)
+    }
+
+    /// Returns until when that search passes over it, if that is long after the last change.
+    pub(super) fn waits_until(&self) -> Option<DateTime<Utc>> {
+        let is_long = |expected: &DateTime<Utc>| *expected - self.updated_at > waiting::LONG;
+        self.expected_at.filter(is_long).max(self.parked_until)
     }
 
     /// As [`put`](Self::put), with the notice for a saga or a line that waits for the end of the task.

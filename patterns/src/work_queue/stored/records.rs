@@ -27,7 +27,7 @@ pub(super) struct Versioned {
 impl Versioned {
     pub(super) fn decode(item: &Item) -> Result<Self> {
         let record = decode(&item.data).map_err(|error| error.with_context("task", &item.key))?;
-        Ok(Self { record, version: item.version })
+        Ok(Self { record: Record { parked_until: None, ..record }, version: item.version })
     }
 }
 

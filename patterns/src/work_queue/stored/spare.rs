@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{
     message::derived_id,
-    store::{Changes, Expected, ItemChange, decode, encode, kinds::TASK_KEY},
+    store::{Changes, Expected, ItemChange, decode, encode, kinds::TASK_SPARE},
 };
 
-/// The stored form. It has the kind of the keys, so that their cleanup deletes it too.
+/// The stored form.
 #[derive(Debug, Serialize, Deserialize)]
 struct Spare {
     task: String,
@@ -41,14 +41,14 @@ pub(super) async fn keep(
     envelope: impl FnOnce() -> Result<Bytes>,
 ) -> Result<()> {
     let key = key_of(id);
-    if records.store.item(TASK_KEY, &key).await?.is_some() {
+    if records.store.item(TASK_SPARE, &key).await?.is_some() {
         return Ok(());
     }
     let seconds =
         task.record.retention_seconds.clamp(DEFAULT_RETENTION.as_secs(), MAX_RETENTION.as_secs());
     let due = records.now() + TimeDelta::seconds(seconds.cast_signed());
     let data = encode(&Spare { task: id.to_owned(), envelope: envelope()? })?;
-    let change = ItemChange::put(TASK_KEY, key, data).expect(Expected::Absent).due_at(due);
+    let change = ItemChange::put(TASK_SPARE, key, data).expect(Expected::Absent).due_at(due);
     records.store.commit(Changes::new().item(change)).await?;
     // The search may have ended the task just before that commit.
     if records.read(id).await?.is_none_or(|it| it.version != task.version) {
@@ -70,10 +70,10 @@ pub(super) async fn take(
     task: &Record,
 ) -> Result<(Option<Bytes>, ItemChange)> {
     let key = key_of(id);
-    let item = records.store.item(TASK_KEY, &key).await?;
+    let item = records.store.item(TASK_SPARE, &key).await?;
     let expected = item.as_ref().map_or(Expected::Absent, |it| Expected::Version(it.version));
     let beside = item.map(|it| decode::<Spare>(&it.data)).transpose()?.map(|it| it.envelope);
     let is_wanted = !task.status.is_finished() && !task.has_cancellation;
     let envelope = task.spare.clone().or(beside).filter(|_| is_wanted);
-    Ok((envelope, ItemChange::delete(TASK_KEY, key).expect(expected)))
+    Ok((envelope, ItemChange::delete(TASK_SPARE, key).expect(expected)))
 }

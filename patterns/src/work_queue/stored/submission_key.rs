@@ -11,7 +11,7 @@ use postrider_core::{Envelope, ErrorKind, HeaderValue, Result};
 use super::{
     StoredStatus, Tasks,
     dispatch::with_id,
-    key_end, marks,
+    marks,
     records::Versioned,
     spare,
     unique_key::Key,
@@ -19,9 +19,7 @@ use super::{
 };
 use crate::{
     message::{derived_id, headers},
-    store::{
-        Changes, Expected, ItemChange, Tenant, decode, encode, encode_envelope, kinds::TASK_KEY,
-    },
+    store::{Changes, Expected, Tenant, decode, encode_envelope, kinds::TASK_KEY},
     work_queue::{chain::Link, options::Merge},
 };
 
@@ -206,11 +204,9 @@ impl<'a> SubmissionKey<'a> {
     }
 
     fn put(&self, key: &Key, delay: Duration) -> Result<Changes> {
-        let data = encode(key)?;
         let published = self.tasks.records().now() + delay;
-        let key = ItemChange::put(TASK_KEY, &*self.key, data).expect(self.expected);
-        let end = key_end::at(&self.key, published + self.retention, None)?;
-        Ok(Changes::new().item(key.due_at(published + RETENTION)).item(end))
+        let key = key.clone().put(&self.key, published + self.retention, published + RETENTION)?;
+        Ok(Changes::new().item(key.expect(self.expected)))
     }
 }
 

@@ -20,8 +20,8 @@ use super::{
 use crate::{
     consumer::RetryPolicy,
     store::{
-        Changes, Expected, Finder, Item, ItemChange, ItemQuery, OutboxQuery, Position, Reporter,
-        Selection, TaskPlace, Tenant, decode, is_ahead,
+        Changes, Expected, IndexKey, Indexed, Item, ItemChange, ItemQuery, OutboxQuery, PAGE_BYTES,
+        Position, Range, Reporter, Scan, TaskPlace, Tenant, decode, is_ahead,
         kinds::{TASK, TASK_DISPATCH},
         task_places,
     },
@@ -49,85 +49,60 @@ pub(super) struct Suspects {
     pub(super) next: Option<DateTime<Utc>>,
 }
 
-/// Reads the tasks of a queue that may be overdue: first those that do not [wait long](waiting), and then the others by their time.
-#[derive(Debug)]
-pub(super) struct Cursor {
-    finder: Finder,
-    has_reached_waiting: bool,
-}
-
-impl Cursor {
-    fn new(selection: Selection) -> Self {
-        // Usually, the first waiting task shows that none is overdue.
-        let finder = Finder::new([(TASK, selection)], None, FIRST_PAGE);
-        Self { finder, has_reached_waiting: matches!(selection, Selection::Due { .. }) }
-    }
-}
-
 impl Suspects {
-    /// Reads the records of `owner`. If there are too many suspects, it leaves the position of the next search in `rest`.
+    /// Reads the watched tasks of a queue, up to the first whose long wait has not ended. If there are too many suspects, it leaves
+    /// the position of the next search in `rest`.
     pub(super) async fn find(
         records: &Records,
-        owner: Uuid,
-        rest: &mut Option<Cursor>,
+        watched: &Range,
+        rest: &mut Option<Position>,
     ) -> Result<Self> {
-        let (mut found, mut presences) = (Self::default(), BTreeMap::new());
-        let mut cursor = rest.take().unwrap_or_else(|| Cursor::new(Selection::Undated(owner)));
+        let mut found = Self::default();
+        let mut presences = BTreeMap::new();
+        // Usually, the first waiting task shows that none is overdue.
+        let mut search = watched.search(FIRST_PAGE);
+        search.after = rest.take();
         while found.versions.len() < MAX_SUSPECTS {
-            let page = cursor.finder.next(&*records.store).await?;
-            let is_scanning = cursor.finder.is_scanning();
-            let last_waits =
-                page.last().and_then(|(_, it)| waiting::until(it)) > Some(records.now());
-            let unmarked = found.add(records, page, &mut presences).await?;
-            if !is_scanning {
-                waiting::commit_unless_changed(&*records.store, unmarked).await?;
-            }
-            if !cursor.finder.has_ended() && (is_scanning || !last_waits) {
-                continue;
-            }
-            if is_scanning || cursor.has_reached_waiting {
+            let page = records.store.search(&search).await?;
+            let last_waits = page.last().is_some_and(|last| waits_until(last) > records.now());
+            let has_more = search.advance(&page) && !last_waits;
+            search.max = PAGE;
+            found.add(records, page, &mut presences).await?;
+            if !has_more {
                 return Ok(found);
             }
-            cursor = Cursor::new(Selection::Due { owner: Some(owner), is_descending: false });
         }
-        *rest = Some(cursor);
+        *rest = search.after;
         Ok(found)
     }
 
-    /// Returns changes that give a due time to the stored delayed tasks that lack one.
     async fn add(
         &mut self,
         records: &Records,
-        page: Vec<(Position, Item)>,
+        page: Vec<Indexed>,
         presences: &mut BTreeMap<Uuid, Presence>,
-    ) -> Result<Vec<ItemChange>> {
-        let mut unmarked = Vec::new();
-        for (_, item) in page {
-            let Versioned { record, version } = match Versioned::decode(&item) {
+    ) -> Result<()> {
+        for task in page {
+            let Versioned { record, version } = match Versioned::decode(&task.item) {
                 Ok(readable) => readable,
                 Err(error) => {
                     let reporter = Reporter::new(&records.store, "a stored task is not watched");
-                    reporter.about(TASK).unreadable(&item.key, REPORT_TIME, &error);
+                    reporter.about(TASK).unreadable(&task.item.key, REPORT_TIME, &error);
                     continue;
                 }
             };
             let now = records.now();
             let overdue_at = match overdue_at(&record, now) {
                 _ if is_running(records, &record, presences).await? => now + GRACE,
-                time => time.max(waiting::until(&item).unwrap_or(time)),
+                time => time.max(waits_until(&task)),
             };
             if overdue_at <= now {
-                self.versions.insert(item.key, version);
-                continue;
-            }
-            self.next = Some(self.next.map_or(overdue_at, |next| next.min(overdue_at)));
-            if item.due.is_none() && record.delayed_until() > Some(now + waiting::LONG) {
-                let put = record.put(&item.key, Some(version))?;
-                // The stored data stays as it is.
-                unmarked.push(ItemChange { data: Some(item.data), ..put });
+                self.versions.insert(task.item.key, version);
+            } else {
+                self.next = Some(self.next.map_or(overdue_at, |next| next.min(overdue_at)));
             }
         }
-        Ok(unmarked)
+        Ok(())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -143,18 +118,20 @@ impl Suspects {
         marks_parked: bool,
     ) -> Result<()> {
         let mut outbox = OutboxQuery::new([tenant.clone()], PAGE);
+        outbox.max_bytes = PAGE_BYTES;
         while !self.is_empty() {
             let page = records.store.outbox(&outbox).await?;
             for queued in &page {
                 self.versions.remove(&queued.message.key);
             }
-            let Some(last) = page.get(PAGE - 1) else { break };
+            let Some(last) = page.last().filter(|_| outbox.is_full(&page)) else { break };
             outbox.after = last.message.id;
         }
         for (place, kind) in task_places() {
-            let mut query = ItemQuery::new(kind, PAGE);
-            while !self.is_empty() {
-                let page = records.store.items(&query).await?;
+            let mut pages = Scan::of(ItemQuery::new(kind, 0));
+            while !self.is_empty()
+                && let Some(page) = pages.next(&*records.store).await?
+            {
                 let mut cleared = Vec::new();
                 for item in &page {
                     for envelope in envelopes(records, place, item).await? {
@@ -165,12 +142,14 @@ impl Suspects {
                 if place == TaskPlace::Parked && marks_parked {
                     waiting::while_parked(&*records.store, cleared, records.now()).await?;
                 }
-                let Some(last) = page.get(PAGE - 1) else { break };
-                query.after.clone_from(&last.key);
             }
         }
         Ok(())
     }
+}
+
+fn waits_until(task: &Indexed) -> DateTime<Utc> {
+    DateTime::from_timestamp_millis(IndexKey::last_millis(&task.index_key)).unwrap_or_default()
 }
 
 fn overdue_at(record: &Record, now: DateTime<Utc>) -> DateTime<Utc> {

@@ -22,14 +22,13 @@ use super::{
     record::Record,
     records::{Records, Versioned},
     republisher::Republisher,
-    waiters::{Seen, Waiters},
 };
 use crate::{
     background::boxed,
     consumer::{Awaited, Obstacles},
     io::Declarations,
     message::MessageId,
-    store::{Changes, Store, Tenant, Tenants},
+    store::{Board, Changes, Store, Tenant, Tenants, kinds::TASK, known},
     work_queue::TaskError,
 };
 
@@ -42,6 +41,8 @@ const REDRIVE_TIME: Duration = Duration::from_millis(50);
 /// How often a waiter looks whether the worker of a task that is being cancelled has vanished.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Between two failed reads of an awaited task, at least.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The clock of the store may be a little behind its last reading.
 const ALARM_MARGIN: Duration = Duration::from_millis(20);
 
@@ -79,7 +80,7 @@ const ALARM_MARGIN: Duration = Duration::from_millis(20);
 pub struct Tasks {
     records: Records,
     tenant: Option<Tenant>,
-    waiters: Arc<Waiters>,
+
     broker: Option<Arc<Broker>>,
 }
 
@@ -111,7 +112,7 @@ impl Tasks {
     #[must_use]
     pub fn new(store: &Arc<dyn Store>) -> Self {
         let records = Records { store: Arc::clone(store), env: None };
-        Self { records, tenant: None, waiters: Waiters::new(store), broker: None }
+        Self { records, tenant: None, broker: None }
     }
 
     /// Uses the tenant and the clock of a transport. The client then also records what the broker has dead-lettered, in
@@ -163,7 +164,7 @@ impl Tasks {
 
     /// Waits until a task has [ended](StoredStatus::is_finished), also during an outage of the store. Cancellation safe.
     ///
-    /// The end is noticed within a second. If this client and its clones wait for thousands of tasks, that takes longer
+    /// The commit of the end wakes this call. If a process waits for thousands of tasks, that takes longer
     /// instead of causing more load.
     ///
     /// # Errors
@@ -173,24 +174,21 @@ impl Tasks {
         if !is_key(id.as_str()) {
             return Err(not_found("wait", id));
         }
-        let (mut changes, mut is_first) = (self.waiters.watch(id.as_str()), true);
-        let (mut needs_care, mut awaited) = (false, None);
+        let store = &self.records.store;
+        let watch = Board::of(store).watch_items(&[(TASK, id.as_str())]).ignoring_outages();
+        let (mut is_first, mut awaited) = (true, None);
         loop {
-            if !needs_care {
-                // The sender stays while it has a receiver.
-                let _open = changes.changed().await;
-            } else if timeout(PRESENCE_INTERVAL, changes.changed()).await.is_err() {
-                // This changes the record if the worker has vanished, or the task is unwatched.
-                let _repeated = self.holds_up(id).await;
-                continue;
-            }
-            let seen = changes.borrow_and_update().clone();
-            let record = match seen {
-                Seen::Item(item) => {
-                    self.visible(item.as_ref().map(Versioned::decode).transpose()?).await?
+            let item = match store.item(TASK, id.as_str()).await {
+                Err(error) if error.is_retryable() => {
+                    tracing::debug!(error = %Escaped(&error), "awaited task not read");
+                    // No item has this version, so the next answer of the store ends the wait.
+                    watch.changed([u64::MAX..=u64::MAX]).await;
+                    sleep(RETRY_PAUSE).await;
+                    continue;
                 }
-                Seen::Error => self.read(id).await?,
+                item => item?,
             };
+            let record = self.visible(item.as_ref().map(Versioned::decode).transpose()?).await?;
             let record = record.ok_or_else(|| not_found("wait", id))?;
             let is_waiting = matches!(record.status, StoredStatus::Queued | StoredStatus::Retrying);
             awaited = self.broker.as_ref().filter(|_| is_waiting).map(|broker| {
@@ -198,16 +196,23 @@ impl Tasks {
                     Awaited::new(&*broker.transport, record.queue.clone(), id.as_str())
                 })
             });
-            needs_care = record.has_cancellation || record.is_unwatched();
+
             let may_be_redriven =
                 std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;
             if may_be_redriven {
                 sleep(REDRIVE_TIME).await;
             }
             if self.catch_up(&record).await || may_be_redriven {
-                changes = self.waiters.watch(id.as_str());
-            } else if record.status.is_finished() {
+                continue;
+            }
+            if record.status.is_finished() {
                 return Ok(TaskInfo::new(id.clone(), record));
+            }
+            let needs_care = record.has_cancellation || record.is_unwatched();
+            let interval = if needs_care { PRESENCE_INTERVAL } else { Duration::MAX };
+            while timeout(interval, watch.changed([known(item.as_ref())])).await.is_err() {
+                // This changes the record if the worker has vanished, or the task is unwatched.
+                let _repeated = self.holds_up(id).await;
             }
         }
     }

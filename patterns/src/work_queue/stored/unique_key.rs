@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    StoredStatus, key_end,
+    StoredStatus,
+    key_end::KeyEnd,
     marks::MAX_RETENTION,
     presence::{POLL_INTERVAL, Presence},
     record::Record,
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::{
     message::derived_id,
-    store::{Changes, Expected, ItemChange, decode, encode, is_ahead, kinds::TASK_KEY},
+    store::{Changes, Expected, decode, is_ahead, kinds::TASK_KEY},
     work_queue::chain::Link,
 };
 
@@ -51,6 +52,8 @@ pub(super) struct Key {
     /// That of the task that was completed at `done_at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) done_by: Option<Link>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) end: Option<KeyEnd>,
 }
 
 impl Key {
@@ -177,13 +180,11 @@ pub(super) async fn take(
         }
         // Also if the task has the key already, because another one may have seen it between two attempts.
         let expected = item.map_or(Expected::Absent, |item| Expected::Version(item.version));
-        let taken =
-            encode(&Key { task: id.to_owned(), link: Link::of_successor(message), ..last })?;
+        let taken = Key { task: id.to_owned(), link: Link::of_successor(message), ..last };
         let retention = task.retention_seconds.min(MAX_RETENTION.as_secs()).cast_signed();
-        let due = records.now() + MAX_RUN + TimeDelta::seconds(retention);
-        let change = ItemChange::put(TASK_KEY, &*key, taken).expect(expected).due_at(due);
-        let end = key_end::after_task(&key, task, records.now())?;
-        match records.store.commit(changes.item(change).item(end)).await {
+        let latest = records.now() + MAX_RUN + TimeDelta::seconds(retention);
+        let change = taken.put_at_start(&key, task, records.now(), latest)?.expect(expected);
+        match records.store.commit(changes.item(change)).await {
             Err(error) if error.kind() == ErrorKind::Conflict => {}
             committed => return committed.map(|()| Verdict::Run),
         }

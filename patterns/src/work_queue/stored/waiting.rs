@@ -1,6 +1,4 @@
-//! Keeps the tasks that wait long out of the search for lost ones.
-//!
-//! Their items have a due time, by which an index sorts them. The cleanup deletes a due task, so that time lies far ahead.
+//! Keeps parked tasks out of the search for lost ones, as it does not read those with a long delay either.
 
 use std::time::Duration;
 
@@ -8,33 +6,13 @@ use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::future::try_join_all;
 use postrider_core::{ErrorKind, Message, Result};
 
-use super::{marks::stored_id, records::Versioned};
-use crate::store::{Changes, Expected, Item, ItemChange, Store, kinds::TASK};
+use super::{marks::stored_id, record::Record, records::Versioned};
+use crate::store::{Changes, ItemChange, Store, decode, kinds::TASK};
 
-/// Longer than any retention.
-const FAR: TimeDelta = TimeDelta::days(150 * 365);
-const BEYOND_RETENTION: TimeDelta = TimeDelta::days(125 * 365);
-
-/// A shorter wait is not worth an entry in the index.
+/// A task with a shorter wait counts as [ready](super::indexes::State::Ready).
 pub(super) const LONG: TimeDelta = TimeDelta::seconds(60);
-
 /// A worker ends this time when it settles the task. It only passes if that has failed, or if the task is still parked.
 const WHILE_PARKED: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Returns the due time of a task that needs no look before `time`.
-pub(super) fn due_for(time: DateTime<Utc>) -> Option<DateTime<Utc>> {
-    time.checked_add_signed(FAR)
-}
-
-/// The reverse of [`due_for`].
-pub(super) fn until(item: &Item) -> Option<DateTime<Utc>> {
-    item.due?.checked_sub_signed(FAR)
-}
-
-/// Returns a time between the due times of finished tasks and those of waiting ones.
-pub(super) fn latest_deletion(now: DateTime<Utc>) -> DateTime<Utc> {
-    now + BEYOND_RETENTION
-}
 
 /// Lets tasks wait that were just found parked, unless they have changed. Each has its ID and the version of its record.
 pub(super) async fn while_parked(
@@ -42,28 +20,31 @@ pub(super) async fn while_parked(
     tasks: Vec<(String, u64)>,
     now: DateTime<Utc>,
 ) -> Result<()> {
-    let unchanged = |(id, version): (String, u64)| async move {
-        Result::Ok(store.item(TASK, &id).await?.filter(|it| it.version == version))
+    let parked = |(id, version): (String, u64)| async move {
+        let item = store.item(TASK, &id).await?.filter(|item| item.version == version);
+        let Some(item) = item else { return Ok(None) };
+        let record = Versioned::decode(&item)?.record;
+        Record { parked_until: Some(now + WHILE_PARKED), ..record }
+            .put(&id, Some(version))
+            .map(Some)
     };
-    let items = try_join_all(tasks.into_iter().map(unchanged)).await?;
-    let changes = items.into_iter().flatten().map(|Item { key, version, data, owner, .. }| {
-        let put = ItemChange::put(TASK, key, data).expect(Expected::Version(version));
-        ItemChange { due: due_for(now + WHILE_PARKED), owner, ..put }
-    });
-    commit_unless_changed(store, changes.collect()).await
+    let changes = try_join_all(tasks.into_iter().map(parked)).await?;
+    commit_unless_changed(store, changes.into_iter().flatten().collect()).await
 }
 
 /// Returns a task to the search after its parking. Its message may have gone back to the broker without a change of its record.
 pub(in crate::work_queue) async fn end_parking(store: &dyn Store, message: &Message) -> Result<()> {
     let Some(id) = stored_id(message) else { return Ok(()) };
-    let is_waiting = |item: &Item| item.due.is_some() && item.owner.is_some();
-    let Some(item) = store.item(TASK, id).await?.filter(is_waiting) else { return Ok(()) };
-    let put = Versioned::decode(&item)?.record.put(id, Some(item.version))?;
-    commit_unless_changed(store, (put.due < item.due).then_some(put).into_iter().collect()).await
+    let Some(item) = store.item(TASK, id).await? else { return Ok(()) };
+    let mut record: Record = decode(&item.data)?;
+    if record.parked_until.take().is_none() {
+        return Ok(());
+    }
+    commit_unless_changed(store, vec![record.put(id, Some(item.version))?]).await
 }
 
 /// After a conflict, the next search meets the tasks again.
-pub(super) async fn commit_unless_changed(store: &dyn Store, items: Vec<ItemChange>) -> Result<()> {
+async fn commit_unless_changed(store: &dyn Store, items: Vec<ItemChange>) -> Result<()> {
     if items.is_empty() {
         return Ok(());
     }

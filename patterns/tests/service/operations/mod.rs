@@ -53,6 +53,7 @@ async fn store_event(store: &Arc<dyn Store>, env: &Env) {
         type_version: 1,
         time: env.timestamp(),
         data: r#"{"order": 1}"#.into(),
+        origin: None,
     };
     store.commit(Changes::new().event(event)).await.unwrap();
 }

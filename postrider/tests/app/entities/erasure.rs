@@ -117,6 +117,7 @@ async fn a_stored_erasure_without_notices_is_reported_until_a_rebuild() -> anyho
         type_version: 1,
         time: store.env().timestamp(),
         data: "{}".into(),
+        origin: None,
     };
     post.commit(
         Changes::new().erase_stream("account/ann").erase_stream("account/ben").event(erasure),

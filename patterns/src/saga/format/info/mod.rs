@@ -28,13 +28,9 @@ use super::{
     progress::{Effect, Progress},
     reply_address::ReplyAddress,
     storage::{decode, encode, journal_name, run_journal_name},
+    trace::{self, Trace},
 };
-use crate::{
-    message::derived_id,
-    rpc::repeated_key,
-    store::{Item, SagaGroup},
-    work_queue::step_task,
-};
+use crate::{message::derived_id, rpc::repeated_key, store::Item, work_queue::step_task};
 
 pub(crate) const MAX_SIGNALS: usize = 100;
 
@@ -94,6 +90,9 @@ pub struct SagaInfo {
     /// `details` and `page` do.
     #[serde(skip)]
     pub failing: Option<FailedAttempts>,
+    /// The [tag](crate::saga::SagaInput::declared_tag) of its input, or else that of its parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tag: Option<String>,
     /// Part of all idempotency keys. The ID of the saga is not unique: another program, with another store, may call the
     /// same services.
     run_id: Uuid,
@@ -139,7 +138,10 @@ pub struct SagaInfo {
     /// The calls and local steps that an instance has journaled, but left to another one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) unsent: BTreeSet<StepId>,
-    /// Set together with `problem`. States from before 0.2.0 have none.
+    /// That of the code that has started it, until it ends.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) trace: Trace,
+    /// Set together with `problem`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) stuck_by: Option<StuckBy>,
     #[serde(skip)]
@@ -168,14 +170,6 @@ impl SagaStatus {
     #[must_use]
     pub const fn is_final(self) -> bool {
         matches!(self, Self::Completed | Self::Compensated)
-    }
-
-    pub(crate) const fn group(self) -> SagaGroup {
-        match self {
-            Self::Running | Self::Completed => SagaGroup::Forward,
-            Self::Compensating | Self::Compensated => SagaGroup::Undone,
-            Self::Stuck => SagaGroup::Stuck,
-        }
     }
 
     pub(crate) fn of(progress: &Progress) -> Self {
@@ -292,6 +286,8 @@ impl SagaInfo {
     /// Keeps the commands, the status of the function, and the events that it has seen.
     pub(crate) fn begin_next_run(&mut self, input: Value) {
         self.unsent.clear();
+        // Otherwise the trace of an endless saga would never end.
+        self.trace.clear();
         self.conversation = Some(self.continued_conversation());
         self.run_id = next_run_id(self.run_id);
         (self.start_input, self.has_run_journal) = (Some(input), true);
@@ -340,6 +336,8 @@ impl SagaInfo {
             holds: Holds::default(),
             conversation: Some(Conversation::default()),
             unsent: BTreeSet::new(),
+            tag: None,
+            trace: trace::current(),
             stuck_by: None,
             is_unreadable: false,
         }
@@ -407,6 +405,7 @@ impl SagaInfo {
             self.inputs.retain(|input| input.as_signal().is_some());
             self.hold_back_undos();
             self.seen_events.clear();
+            self.trace.clear();
             self.holds = Holds::default();
         } else {
             (self.ended_at, self.result) = (None, None);

@@ -98,9 +98,7 @@ impl Places {
             self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
 
         let submission = Submission(task);
-        let mut record = submission.record(tenant)?;
-        // The search for lost tasks must not find it before it is published.
-        record.owner = None;
+        let record = submission.unwatched_record(tenant)?;
         let key = format!(
             "{prefix}{:020}/{}",
             next(last),

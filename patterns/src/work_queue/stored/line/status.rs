@@ -10,7 +10,7 @@ use crate::{
     consumer::brief,
     error::HandlerError,
     store::{
-        ItemQuery, ItemSearch, Selection, Store, decode,
+        ItemQuery, Store, decode,
         kinds::{LINE_CHECK, LINE_HEAD, LINED_COMMAND, TASK},
         visit_items,
     },
@@ -80,9 +80,7 @@ pub(crate) async fn unattended_since(store: &dyn Store) -> Result<Option<DateTim
     if store.items(&ItemQuery::new(LINED_COMMAND, 1)).await?.is_empty() {
         return Ok(None);
     }
-    let search =
-        ItemSearch::new(LINE_CHECK, Selection::Due { owner: None, is_descending: false }, 100);
-    let checks = store.search(&search).await?.unwrap_or_default();
+    let checks = store.items(&ItemQuery::new(LINE_CHECK, 100).by_due_time()).await?;
     let times = checks
         .iter()
         .filter_map(|check| DateTime::from_timestamp(serde_json::from_slice(&check.data).ok()?, 0));

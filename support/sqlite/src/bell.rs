@@ -1,32 +1,44 @@
-//! Lets an idle transport sleep until another process commits, instead of polling.
+//! Lets an idle process sleep until another one commits, instead of polling.
 //!
-//! A transport rings by opening a file, which costs little while no process listens. Only Linux can watch for that. Elsewhere, and
-//! above the limits of inotify, [`Listener::start`] fails and the transport keeps polling.
+//! A process rings by opening a file, which costs little while none listens. Only Linux can watch for that. Elsewhere, and above the
+//! limits of inotify, [`Listener::start`] fails and its caller keeps polling.
 
 use std::{fs::File, path::PathBuf};
 
-pub(crate) use self::system::Listener;
-use super::Folder;
+pub use self::system::Listener;
 
+/// A file that processes open to wake each other.
 #[derive(Debug, Clone)]
-pub(crate) struct Bell(PathBuf);
+pub struct Bell(PathBuf);
 
 impl Bell {
-    pub(crate) fn of(folder: &Folder) -> Self {
-        Self(folder.path.join("bell"))
+    /// Creates no file.
+    #[must_use]
+    pub const fn at(path: PathBuf) -> Self {
+        Self(path)
     }
 
-    pub(crate) fn ring(&self) {
+    /// Wakes the armed listeners.
+    pub fn ring(&self) {
         let _nobody_has_listened = File::open(&self.0);
+    }
+
+    /// Creates an empty file, unless there is one.
+    pub fn create(&self) {
+        #[cfg(unix)]
+        if let Ok(file) = File::create_new(&self.0) {
+            // Processes of other users ring it too.
+            let _not_everywhere =
+                file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o444));
+        }
     }
 }
 
 #[cfg(target_os = "linux")]
 mod system {
     use std::{
-        fs::{File, Permissions},
+        fs::File,
         io::{self, Read},
-        os::unix::fs::PermissionsExt,
         sync::{
             Arc,
             atomic::{AtomicBool, Ordering::SeqCst},
@@ -38,11 +50,14 @@ mod system {
 
     use super::Bell;
 
-    pub(crate) struct Listener {
+    /// Waits for a [`Bell`].
+    #[derive(Debug)]
+    pub struct Listener {
         bell: Bell,
         shared: Arc<Shared>,
     }
 
+    #[derive(Debug)]
     struct Shared {
         events: File,
         is_armed: AtomicBool,
@@ -51,7 +66,7 @@ mod system {
 
     impl Listener {
         /// Calls `wake` in a thread of its own, for the first ring after each [`arm`](Self::arm).
-        pub(crate) fn start(bell: Bell, wake: impl Fn() + Send + 'static) -> io::Result<Self> {
+        pub fn start(bell: Bell, wake: impl Fn() + Send + 'static) -> io::Result<Self> {
             let events = inotify::init(CreateFlags::CLOEXEC)?.into();
             let shared =
                 Arc::new(Shared { events, is_armed: false.into(), has_ended: false.into() });
@@ -71,15 +86,14 @@ mod system {
             Ok(Self { bell, shared })
         }
 
-        pub(crate) fn is_armed(&self) -> bool {
+        /// Whether the next ring wakes it.
+        #[must_use]
+        pub fn is_armed(&self) -> bool {
             self.shared.is_armed.load(SeqCst) && !self.shared.has_ended.load(SeqCst)
         }
 
-        pub(crate) fn arm(&self) {
-            if let Ok(file) = File::create_new(&self.bell.0) {
-                // Processes of other users ring it too.
-                let _not_everywhere = file.set_permissions(Permissions::from_mode(0o444));
-            }
+        /// Has no effect while the file of the bell is missing.
+        pub fn arm(&self) {
             self.shared.is_armed.store(true, SeqCst);
             let flags = WatchFlags::OPEN | WatchFlags::DELETE_SELF | WatchFlags::ONESHOT;
             if inotify::add_watch(&self.shared.events, &self.bell.0, flags).is_err() {
@@ -109,6 +123,7 @@ mod system {
             let (folder, wait) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
             let (bell, (wake, woken)) = (Bell(folder.path().join("bell")), mpsc::channel());
             let listener = Listener::start(bell.clone(), move || wake.send(()).unwrap()).unwrap();
+            bell.create();
             listener.arm();
             assert!(listener.is_armed());
             bell.ring();
@@ -123,18 +138,24 @@ mod system {
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    pub(crate) enum Listener {}
+    /// Never exists on this system.
+    #[derive(Debug)]
+    pub enum Listener {}
 
     impl Listener {
-        pub(crate) fn start(_: super::Bell, _: impl Fn()) -> std::io::Result<Self> {
+        /// Always fails.
+        pub fn start(_: super::Bell, _: impl Fn()) -> std::io::Result<Self> {
             Err(std::io::ErrorKind::Unsupported.into())
         }
 
-        pub(crate) fn is_armed(&self) -> bool {
+        /// Whether the next ring wakes it.
+        #[must_use]
+        pub fn is_armed(&self) -> bool {
             match *self {}
         }
 
-        pub(crate) fn arm(&self) {
+        /// Cannot be called.
+        pub fn arm(&self) {
             match *self {}
         }
     }
