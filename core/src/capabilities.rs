@@ -143,6 +143,9 @@ pub struct Capabilities {
     pub nested_headers: bool,
     /// Whether dead letters have the reason for the rejection in the header `postrider-reason`.
     pub reject_reason: bool,
+    /// Whether queues can be [read without consuming them](crate::Transport::browser). Such a broker must also count
+    /// [unsettled](crate::QueueInfo::unsettled) messages.
+    pub browsing: bool,
     /// Whether a queue with the delivery limit -1 drops each message that returns to it, as on RabbitMQ 3.
     /// Later versions take -1 for no limit.
     pub drops_at_negative_limit: bool,
@@ -182,6 +185,7 @@ impl Capabilities {
             exclusive_consumers: false,
             nested_headers: false,
             reject_reason: false,
+            browsing: false,
             drops_at_negative_limit: false,
             cluster: false,
             is_wrapped_in_options: false,

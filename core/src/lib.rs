@@ -39,6 +39,7 @@ pub mod adapter;
 mod address;
 #[doc(hidden)]
 pub mod amqp_rules;
+pub mod browse;
 mod capabilities;
 mod confirm;
 #[doc(hidden)]

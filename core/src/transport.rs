@@ -7,7 +7,7 @@ use percent_encoding::percent_decode_str;
 use crate::{
     Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Exchange, Existing, Health,
     Plan, Publisher, PublisherOptions, Queue, QueueInfo, Replies, ReplyOptions, Result, Topology,
-    TransportEvent, recording::Recording,
+    TransportEvent, browse::Browser, recording::Recording,
 };
 
 /// A connection to one broker, which is restored when it is lost.
@@ -133,6 +133,15 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
     ///
     /// [`NotFound`](crate::ErrorKind::NotFound), [`Locked`](crate::ErrorKind::Locked).
     async fn purge(&self, queue: &str) -> Result<u64>;
+
+    /// Returns the means to read queues without consuming them. Use it only with the capability
+    /// [`browsing`](Capabilities::browsing).
+    ///
+    /// Default: `None`, also for a decorator, because messages must not bypass it. A decorator that changes neither names
+    /// nor deliveries should return the browser of its inner transport.
+    fn browser(&self) -> Option<&dyn Browser> {
+        None
+    }
 
     /// Opens a publisher.
     ///

@@ -7,7 +7,7 @@ use futures_util::stream::BoxStream;
 use postrider_core::{
     Capabilities, Capability, Consumer, ConsumerOptions, Env, Error, ErrorKind, ExchangeKind,
     Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, Replies, ReplyMode, ReplyOptions,
-    Result, Topology, Transport, TransportEvent,
+    Result, Topology, Transport, TransportEvent, browse::Browser,
 };
 
 /// Returns `transport` without `capability`. Operations that need it fail with [`ErrorKind::Unsupported`].
@@ -108,6 +108,10 @@ impl Transport for Restricted {
     async fn purge(&self, queue: &str) -> Result<u64> {
         self.require("purge", Capability::Topology)?;
         self.inner.purge(queue).await
+    }
+
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.inner.browser()
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {

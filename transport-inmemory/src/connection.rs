@@ -409,6 +409,7 @@ fn capabilities(strictness: Option<Strictness>) -> Capabilities {
     capabilities.exclusive_consumers = true;
     capabilities.nested_headers = true;
     capabilities.reject_reason = true;
+    capabilities.browsing = true;
     if let Some(strictness) = strictness {
         strictness.restrict(&mut capabilities);
     }

@@ -48,6 +48,7 @@
 //! There are no stream queues, and messages are lost when the process ends.
 
 mod broker;
+mod browser;
 mod connection;
 mod consumer;
 mod flow_control;

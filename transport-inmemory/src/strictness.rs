@@ -73,6 +73,7 @@ impl Strictness {
     /// Outboxes check their messages against the capabilities, long before a publisher receives them.
     pub(crate) fn restrict(self, capabilities: &mut Capabilities) {
         capabilities.delayed_publish = Delay::Queues;
+        capabilities.browsing = false;
         if self == Self::Amqp10 {
             amqp_rules::restrict_to_amqp10(capabilities);
         }

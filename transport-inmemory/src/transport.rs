@@ -13,7 +13,9 @@ use futures_util::{
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Error, ErrorKind, Exchange, Existing, Health,
     Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport,
-    TransportEvent, check_name,
+    TransportEvent,
+    browse::Browser,
+    check_name,
     connection::{FIRST_PAUSE, wait_for_broker},
 };
 
@@ -26,7 +28,7 @@ use crate::{
 ///
 /// Closes when it, its publishers and its consumers are dropped, without waiting for deliveries to
 /// be settled as [`close`](Transport::close) does.
-pub struct InMemory(Arc<Connection>);
+pub struct InMemory(pub(crate) Arc<Connection>);
 
 impl InMemory {
     /// Connects to an in-memory broker. All connections to `memory://shop` share one broker;
@@ -169,6 +171,10 @@ impl Transport for InMemory {
         self.0.ready("purge").await?;
         let queue = self.0.existing_queue("purge", queue)?;
         Ok(self.0.broker().shared().update(&queue, |state, _| state.purge()))
+    }
+
+    fn browser(&self) -> Option<&dyn Browser> {
+        Some(self)
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {

@@ -23,7 +23,7 @@ pub(crate) fn read_all(queue: &Arc<str>, rows: &[Row]) -> Vec<Claimed> {
     rows.into_iter().map(|(_, row)| read(queue, row)).collect()
 }
 
-fn read(queue: &Arc<str>, row: &Row) -> Claimed {
+pub(crate) fn read(queue: &Arc<str>, row: &Row) -> Claimed {
     let count = |column: usize| u32::try_from(row.get::<_, i64>(column)).unwrap_or(u32::MAX);
     let mut info = DeliveryInfo::first(queue.clone());
     (info.attempt, info.failures) = (count(1), count(2));

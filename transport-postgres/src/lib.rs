@@ -76,6 +76,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod batch;
+mod browsing;
 mod claim_limit;
 mod claimed;
 mod client;

@@ -34,7 +34,7 @@ impl Found {
     }
 }
 
-async fn query(
+pub(crate) async fn query(
     session: &Session,
     operation: &'static str,
     sql: &str,

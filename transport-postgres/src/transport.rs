@@ -5,6 +5,7 @@ use futures_util::{future::BoxFuture, stream::BoxStream};
 use postrider_core::{
     Capabilities, ConsumerOptions, Delay, Env, Error, ErrorKind, Exchange, Existing, Health, Plan,
     Publisher, PublisherOptions, Queue, QueueInfo, Result, Topology, Transport, TransportEvent,
+    browse::{Browsed, Browser, Place, reservation_options},
     check_name,
     connection::wait_for_broker,
     recording::{DatabaseId, Recording},
@@ -14,6 +15,7 @@ use postrider_postgres::{Hosts, Url};
 use tokio::time::timeout;
 
 use crate::{
+    browsing,
     client::Client,
     consumer::{Consumer, Reader},
     migrations::{FILLED, TABLES},
@@ -135,6 +137,31 @@ impl Postgres {
         self.client().run(operation, inspect).await
     }
 
+    async fn subscribe(
+        &self,
+        queue: &str,
+        options: ConsumerOptions,
+    ) -> Result<postrider_core::Consumer> {
+        let subscribe = |session: Arc<Session>| {
+            let (client, queue, options) =
+                (self.client().clone(), Arc::from(queue), options.clone());
+            // In a task, so that the reader ends the subscription if the caller no longer waits.
+            let task = tokio::spawn(async move {
+                let subscription =
+                    Subscription::open(&session, &client.events, &queue, &options).await?;
+                let consumer = Consumer::new(subscription.clone(), options);
+                client.add_consumer(&consumer);
+                client.start(consumer.clone(), subscription);
+                Ok(Reader(consumer))
+            });
+            let stopped =
+                |_| Err(Error::new(ErrorKind::Closed, "consume", "the runtime has stopped"));
+            async move { task.await.unwrap_or_else(stopped) }
+        };
+        let reader = self.client().run("consume", subscribe).await?;
+        Ok(postrider_core::Consumer::new(reader.into_stream(self.handle.clone())))
+    }
+
     /// Forgets temporary resources that are gone, so that the record does not grow forever.
     async fn prune_record(&self, session: &Session) {
         let Some(recorded) = lock(&self.client().record).overgrown() else { return };
@@ -161,6 +188,7 @@ fn capabilities(max_message_size: u64) -> Capabilities {
     capabilities.exclusive_consumers = true;
     capabilities.nested_headers = true;
     capabilities.reject_reason = true;
+    capabilities.browsing = true;
     capabilities
 }
 
@@ -253,6 +281,10 @@ impl Transport for Postgres {
         topology::purge(&session, queue).await
     }
 
+    fn browser(&self) -> Option<&dyn Browser> {
+        Some(self)
+    }
+
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
         self.client().check_open("publisher")?;
         Ok(Arc::new(PostgresPublisher::new(self.handle.clone(), &options, None)?))
@@ -280,24 +312,7 @@ impl Transport for Postgres {
             let why = "a start position needs a stream queue, which PostgreSQL does not support";
             return Err(Error::new(ErrorKind::Invalid, "consume", why).with_context("queue", queue));
         }
-        let subscribe = |session: Arc<Session>| {
-            let (client, queue, options) =
-                (self.client().clone(), Arc::from(queue), options.clone());
-            // In a task, so that the reader ends the subscription if the caller no longer waits.
-            let task = tokio::spawn(async move {
-                let subscription =
-                    Subscription::open(&session, &client.events, &queue, &options).await?;
-                let consumer = Consumer::new(subscription.clone(), options);
-                client.add_consumer(&consumer);
-                client.start(consumer.clone(), subscription);
-                Ok(Reader(consumer))
-            });
-            let stopped =
-                |_| Err(Error::new(ErrorKind::Closed, "consume", "the runtime has stopped"));
-            async move { task.await.unwrap_or_else(stopped) }
-        };
-        let reader = self.client().run("consume", subscribe).await?;
-        Ok(postrider_core::Consumer::new(reader.into_stream(self.handle.clone())))
+        self.subscribe(queue, options).await
     }
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {
@@ -337,5 +352,28 @@ impl Transport for Postgres {
             _ => format!("closed at the deadline; {unsettled} unsettled deliveries were requeued"),
         };
         Err(Error::new(ErrorKind::TimedOut, "close", why).with_context("url", self.url()))
+    }
+}
+
+#[async_trait]
+impl Browser for Postgres {
+    async fn page(&self, queue: &str, after: Place, max_messages: u16) -> Result<Vec<Browsed>> {
+        check_name("browse", queue)?;
+        let page = |session: Arc<Session>| async move {
+            browsing::page(&session, queue, after, max_messages).await
+        };
+        self.client().run("browse", page).await
+    }
+
+    async fn reserve(&self, queue: &str) -> Result<postrider_core::Consumer> {
+        check_name("reserve", queue)?;
+        self.subscribe(queue, reservation_options()).await
+    }
+
+    async fn delete(&self, queue: &str, places: &[Place]) -> Result<u64> {
+        check_name("delete", queue)?;
+        let delete =
+            |session: Arc<Session>| async move { browsing::delete(&session, queue, places).await };
+        self.client().run("delete", delete).await
     }
 }

@@ -18,7 +18,10 @@ use futures_util::{
 use postrider_core::{
     Capabilities, ConnectionState, Consumer, ConsumerOptions, Delay, Env, Error, ErrorKind,
     Exchange, Existing, Health, Plan, Publisher, PublisherOptions, Queue, QueueInfo, Result,
-    Topology, Transport, TransportEvent, check_name, flush::Unconfirmed,
+    Topology, Transport, TransportEvent,
+    browse::{Browsed, Browser, Place, reservation_options},
+    check_name,
+    flush::Unconfirmed,
 };
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
@@ -151,6 +154,28 @@ impl Sqlite {
         self.call("drop_connection", true, |tx| tx.end_session(tx.session, End::Lost)).await
     }
 
+    async fn subscribe(&self, queue: &str, options: ConsumerOptions) -> Result<Consumer> {
+        let client = &self.client;
+        let reader = Reader(
+            Subscription::new(queue, options, Arc::clone(client.mailbox())),
+            Arc::clone(client),
+        );
+        {
+            // Under the lock, so that `close` finds it.
+            let mut subscriptions = lock(&client.subscriptions);
+            client.check_open("consume")?;
+            subscriptions.push(Arc::clone(&reader.0));
+        }
+        if !client.mailbox().post(|_| {}) {
+            return Err(closed("consume"));
+        }
+        timeout(client.options.operation_timeout, reader.0.joined())
+            .await
+            .map_err(|_| client.unavailable("consume"))??;
+        let next = |reader: Reader| async move { Some((reader.0.next().await?, reader)) };
+        Ok(Consumer::new(stream::unfold(reader, next).fuse()))
+    }
+
     /// Runs an operation after the earlier settlements and messages.
     async fn call<T: Send + 'static>(
         &self,
@@ -187,6 +212,7 @@ fn capabilities() -> Capabilities {
     (it.topology, it.delivery_limit, it.uncounted_release, it.exact_attempts) =
         (true, true, true, true);
     (it.exclusive_consumers, it.nested_headers, it.reject_reason) = (true, true, true);
+    it.browsing = true;
     it
 }
 
@@ -285,37 +311,23 @@ impl Transport for Sqlite {
         self.call("purge", true, move |tx| tx.purge(&queue)).await
     }
 
+    fn browser(&self) -> Option<&dyn Browser> {
+        Some(self)
+    }
+
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
         self.client.check_open("publisher")?;
         Ok(Arc::new(SqlitePublisher::new(Arc::clone(&self.client), options)?))
     }
 
     async fn consumer(&self, queue: &str, options: ConsumerOptions) -> Result<Consumer> {
-        let client = &self.client;
         check_name("consume", queue)?;
         options.check()?;
         if options.start.is_some() {
             let why = "a start position needs a stream queue, which SQLite does not support";
             return Err(Error::new(ErrorKind::Invalid, "consume", why).with_context("queue", queue));
         }
-        let reader = Reader(
-            Subscription::new(queue, options, Arc::clone(client.mailbox())),
-            Arc::clone(client),
-        );
-        {
-            // Under the lock, so that `close` finds it.
-            let mut subscriptions = lock(&client.subscriptions);
-            client.check_open("consume")?;
-            subscriptions.push(Arc::clone(&reader.0));
-        }
-        if !client.mailbox().post(|_| {}) {
-            return Err(closed("consume"));
-        }
-        timeout(client.options.operation_timeout, reader.0.joined())
-            .await
-            .map_err(|_| client.unavailable("consume"))??;
-        let next = |reader: Reader| async move { Some((reader.0.next().await?, reader)) };
-        Ok(Consumer::new(stream::unfold(reader, next).fuse()))
+        self.subscribe(queue, options).await
     }
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {
@@ -387,5 +399,25 @@ impl Transport for Sqlite {
             _ => format!("closed at the deadline; {unsettled} unsettled deliveries were requeued"),
         };
         Err(Error::new(ErrorKind::TimedOut, "close", why).with_context("url", self.url()))
+    }
+}
+
+#[async_trait]
+impl Browser for Sqlite {
+    async fn page(&self, queue: &str, after: Place, max_messages: u16) -> Result<Vec<Browsed>> {
+        check_name("browse", queue)?;
+        let queue = queue.to_owned();
+        self.call("browse", false, move |tx| tx.page(&queue, after, max_messages)).await
+    }
+
+    async fn reserve(&self, queue: &str) -> Result<Consumer> {
+        check_name("reserve", queue)?;
+        self.subscribe(queue, reservation_options()).await
+    }
+
+    async fn delete(&self, queue: &str, places: &[Place]) -> Result<u64> {
+        check_name("delete", queue)?;
+        let (queue, places) = (queue.to_owned(), places.to_vec());
+        self.call("delete", true, move |tx| tx.delete_ready(&queue, &places)).await
     }
 }

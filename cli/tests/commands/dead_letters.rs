@@ -1,4 +1,4 @@
-//! Searches and edits dead letters on RabbitMQ.
+//! Searches and edits dead letters on RabbitMQ and PostgreSQL.
 
 use std::{env, fs, process::Command, sync::Arc};
 
@@ -13,8 +13,9 @@ use postrider::{
 };
 use postrider_testkit::wait::eventually;
 use serde_json::{Value, json};
+use tokio_postgres::NoTls;
 
-use crate::{fail, output, run};
+use crate::{fail, output, postgres::in_new_database, run};
 
 struct World {
     transport: Arc<dyn Transport>,
@@ -31,6 +32,10 @@ fn letter(code: &str, body: &str) -> Message {
 impl World {
     async fn start(letters: impl IntoIterator<Item = Message>) -> Self {
         let broker = env::var("POSTRIDER_AMQP_URL").expect("POSTRIDER_AMQP_URL, a running broker");
+        Self::start_on(broker, letters).await
+    }
+
+    async fn start_on(broker: String, letters: impl IntoIterator<Item = Message>) -> Self {
         let transport = postrider::connect(&broker).await.unwrap();
         let queue = format!("orders_{}", transport.env().new_id());
         let topology = dead_letter_topology(&Default::default(), &queue);
@@ -95,6 +100,46 @@ async fn finds_and_edits_a_dead_letter_behind_many_others() {
     assert_eq!(task.message().body, letter("", &body.replace("-5", "5")).body);
     assert_eq!(world.run(&["discard", "--all", "--yes"]), "1100 discarded\n");
     world.remove().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn on_postgres_reads_change_no_row_and_repairs_only_their_own() {
+    in_new_database(async |url| {
+        let letters = (0..100).map(|n| letter("BUG", INVOICE).with_message_id(format!("id-{n}")));
+        let world = World::start_on(url.to_owned(), letters).await;
+        let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
+        tokio::spawn(connection);
+        // An update changes `xmin` and `ctid`, and a lock changes `xmax`.
+        let sql = "select concat_ws(' ', m.properties, m.xmin, m.xmax, m.ctid) from postrider_broker.messages m
+            join postrider_broker.queues q on q.id = m.queue where q.name = $1 order by m.id";
+        let queue = format!("dead_letter_{}", world.queue);
+        let rows = async || -> Vec<String> {
+            client.query(sql, &[&queue]).await.unwrap().iter().map(|row| row.get(0)).collect()
+        };
+        let mut expected = rows().await;
+        assert_eq!(expected.len(), 100);
+
+        let list = world.run(&["list", "--max", "10"]);
+        assert!(list.ends_with("These are 10 of at most 100. For all, add: --max 100\n"), "{list}");
+        assert!(world.run(&["show", "id-50"]).contains("id-50"));
+        assert!(world.run(&["groups"]).contains(" 100 "));
+        assert_eq!(rows().await, expected);
+
+        let repairs: [&[&str]; 3] = [
+            &["redrive", "id-50"],
+            &["discard", "id-7", "--yes"],
+            &["redrive", "id-80", "--merge", r#"{"cents": 5}"#, "--yes"],
+        ];
+        for repair in repairs {
+            world.run(repair);
+            expected.retain(|row| !row.contains(&format!("\"{}\"", repair[1])));
+            assert_eq!(rows().await, expected, "{repair:?}");
+        }
+        let ready = async |queue| world.transport.queue_info(queue).await.unwrap().unwrap().ready;
+        assert_eq!((ready(&queue).await, ready(&world.queue).await), (97, 2));
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

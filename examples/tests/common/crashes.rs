@@ -16,6 +16,7 @@ use postrider::{
     core::{
         Capabilities, Confirm, Consumer, ConsumerOptions, Env, Envelope, Health, Plan, Publisher,
         PublisherOptions, QueueInfo, Replies, ReplyOptions, Topology, TransportEvent,
+        browse::Browser,
     },
 };
 use postrider_testkit::hooks::{Call, Hooks};
@@ -131,6 +132,10 @@ impl Transport for CrashingTransport {
 
     async fn purge(&self, queue: &str) -> Result<u64> {
         self.inner.purge(queue).await
+    }
+
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.inner.browser()
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {

@@ -4,8 +4,8 @@ use async_trait::async_trait;
 use futures_util::stream::BoxStream;
 use postrider_core::{
     Capabilities, Consumer, ConsumerOptions, Env, Health, Plan, Publisher, PublisherOptions,
-    QueueInfo, Replies, ReplyOptions, Result, Topology, Transport, TransportEvent, clamp_setting,
-    recording::Recording,
+    QueueInfo, Replies, ReplyOptions, Result, Topology, Transport, TransportEvent, browse::Browser,
+    clamp_setting, recording::Recording,
 };
 
 use super::Middleware;
@@ -263,6 +263,10 @@ impl Transport for Configured {
 
     async fn purge(&self, queue: &str) -> Result<u64> {
         self.inner.purge(queue).await
+    }
+
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.inner.browser()
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {

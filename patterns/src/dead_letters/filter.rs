@@ -31,14 +31,18 @@ use crate::error::ErrorClass;
 /// ```
 #[derive(Clone, Default)]
 #[must_use = "pass it to a method of DeadLetters"]
-pub struct DeadLetterFilter(Vec<Arc<Condition>>);
+pub struct DeadLetterFilter {
+    conditions: Vec<Arc<Condition>>,
+    /// For each condition that is used up by its matches, the number that is left.
+    quotas: Vec<Arc<AtomicU64>>,
+}
 
 type Condition = dyn Fn(&DeadMessage) -> bool + Send + Sync;
 
 impl DeadLetterFilter {
     /// Selects all dead letters.
     pub const fn all() -> Self {
-        Self(Vec::new())
+        Self { conditions: Vec::new(), quotas: Vec::new() }
     }
 
     /// Selects an error class.
@@ -99,10 +103,13 @@ impl DeadLetterFilter {
 
     /// Selects only the first `count` matches, also over the clones of the filter. Add this condition last.
     ///
-    /// Unlike with [`max_messages`](super::RedriveOptions::max_messages), the operation reads on, so the others keep their order.
-    pub fn first(self, count: u64) -> Self {
-        let matches = AtomicU64::new(0);
-        self.matching(move |_| matches.fetch_add(1, Ordering::Relaxed) < count)
+    /// Unlike with [`max_messages`](super::RedriveOptions::max_messages), the others keep their order on any broker.
+    pub fn first(mut self, count: u64) -> Self {
+        let quota = Arc::new(AtomicU64::new(count));
+        self.quotas.push(Arc::clone(&quota));
+        self.matching(move |_| {
+            quota.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_sub(1)).is_ok()
+        })
     }
 
     /// Selects one dead letter for each fingerprint, so that an operation affects only those that were shown before.
@@ -113,12 +120,13 @@ impl DeadLetterFilter {
         for fingerprint in fingerprints {
             *left.entry(fingerprint).or_default() += 1;
         }
-        let left = Mutex::new(left);
+        let (total, left) = (left.values().sum(), Mutex::new(left));
         self.matching(move |dead| {
             let mut left = left.lock().unwrap_or_else(PoisonError::into_inner);
             let count = left.get_mut(&dead.fingerprint()).filter(|count| **count > 0);
             count.map(|count| *count -= 1).is_some()
         })
+        .first(total)
     }
 
     /// Adds a condition.
@@ -126,20 +134,25 @@ impl DeadLetterFilter {
         mut self,
         condition: impl Fn(&DeadMessage) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.0.push(Arc::new(condition));
+        self.conditions.push(Arc::new(condition));
         self
     }
 
     /// Whether a dead letter meets all conditions.
     #[must_use]
     pub fn matches(&self, dead: &DeadMessage) -> bool {
-        self.0.iter().all(|condition| condition(dead))
+        self.conditions.iter().all(|condition| condition(dead))
+    }
+
+    /// Whether no further dead letter can match.
+    pub(super) fn is_used_up(&self) -> bool {
+        self.quotas.iter().any(|left| left.load(Ordering::Relaxed) == 0)
     }
 }
 
 impl fmt::Debug for DeadLetterFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeadLetterFilter").field("conditions", &self.0.len()).finish()
+        f.debug_struct("DeadLetterFilter").field("conditions", &self.conditions.len()).finish()
     }
 }
 

@@ -21,7 +21,8 @@ impl DeadLetters {
         if info.unsettled.map_or(info.consumers > 0, |held| held > 0) {
             return Ok(None);
         }
-        let is_doubtful = info.ready == 0 && self.now() >= start + SLOW_RESPONSE;
+        let is_doubtful =
+            info.ready == 0 && info.unsettled.is_none() && self.now() >= start + SLOW_RESPONSE;
         Ok((!is_doubtful || self.is_empty().await?).then_some(info.ready))
     }
 

@@ -27,6 +27,9 @@ impl DeadLetters {
     /// A prefix can select another dead letter after the intended one is gone. Before a change, check
     /// [`DeadMessage::has_id`].
     ///
+    /// A search for fingerprints [ends](Self::search_until) at its last match. Any other ID needs the whole queue, because
+    /// several dead letters can have it.
+    ///
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] for an ambiguous prefix, with its candidates
@@ -37,14 +40,34 @@ impl DeadLetters {
         filter: &DeadLetterFilter,
         ids: &[&str],
     ) -> Result<Vec<Option<Found>>> {
+        self.look_up(filter, ids, |lookup| lookup.has_fingerprint()).await
+    }
+
+    /// As [`find`](Self::find) for one ID, but [ends](Self::search_until) at the first dead letter with that whole ID. The
+    /// [fingerprints](Found::fingerprints) of later ones may be missing. Cancellation safe.
+    ///
+    /// # Errors
+    ///
+    /// As [`find`](Self::find).
+    pub async fn find_first(&self, filter: &DeadLetterFilter, id: &str) -> Result<Option<Found>> {
+        Ok(self.look_up(filter, &[id], |lookup| lookup.exact.is_some()).await?.pop().flatten())
+    }
+
+    async fn look_up(
+        &self,
+        filter: &DeadLetterFilter,
+        ids: &[&str],
+        is_done: fn(&Lookup<'_>) -> bool,
+    ) -> Result<Vec<Option<Found>>> {
         let mut lookups: Vec<_> = ids.iter().map(|id| Lookup::new(id)).collect();
         let visit = |dead: &DeadMessage| {
             if filter.matches(dead) {
                 let id = dead.id();
                 lookups.iter_mut().for_each(|lookup| lookup.offer(&id, dead));
             }
+            lookups.iter().all(is_done)
         };
-        let coverage = self.search(visit).await?;
+        let coverage = self.search_until(visit).await?;
         let resolve = |lookup: Lookup<'_>| match lookup.exact {
             Some(found) => Ok(Some(found)),
             None if lookup.candidates.len() > 1 => Err(lookup.ambiguity()),
@@ -86,6 +109,11 @@ impl<'a> Lookup<'a> {
         if by_message_id || found.fingerprints.is_empty() {
             found.fingerprints.push(dead.fingerprint());
         }
+    }
+
+    fn has_fingerprint(&self) -> bool {
+        let found = self.exact.as_ref().zip(self.fingerprint);
+        found.is_some_and(|(found, wanted)| found.fingerprints.contains(&wanted))
     }
 
     fn ambiguity(&self) -> Error {

@@ -61,7 +61,9 @@
 //! # }
 //! ```
 
+mod browsing;
 mod cause;
+mod consuming;
 mod death;
 mod drain;
 mod edit;
@@ -103,7 +105,12 @@ pub(crate) use self::{
     edit::{dropped_between, merged_with},
     stored_task::REDRIVE_NOTICE,
 };
-use self::{observer::Observer, redrive::Redrive, scan::Scan, search::Progress};
+use self::{
+    observer::Observer,
+    redrive::Redrive,
+    scan::{Extent, Scan},
+    search::Progress,
+};
 use crate::{
     consumer::Defaults,
     io::{Need, declare_quietly},
@@ -112,9 +119,17 @@ use crate::{
 
 /// The dead letters of one queue.
 ///
-/// Operations read the dead letters that are in the queue at their start, and hide them from other readers until the
-/// end. Finish within the broker's consumer timeout, 30 minutes in RabbitMQ. Dead letters keep their order, unless an
-/// operation ends before it has read all of them, or the broker is RabbitMQ 4.0.
+/// Operations read the dead letters that are in the queue at their start.
+///
+/// # Browsing
+///
+/// PostgreSQL, SQLite and the in-memory broker can [browse](postrider_core::Capabilities::browsing). Reading then changes
+/// nothing, and ends when an operation has what it needs. A redrive or a discard changes only the selected dead letters. One
+/// of them runs at a time: another one waits up to 5 seconds, and then reports [another reader](Coverage::has_other_reader).
+///
+/// On other brokers, operations consume the dead letters, and hide them from other readers until the end. So does a redrive
+/// or a discard of a queue that has a consumer. Finish within the broker's consumer timeout, 30 minutes in RabbitMQ. Dead
+/// letters keep their order, unless such an operation ends before it has read all of them, or the broker is RabbitMQ 4.0.
 #[derive(Debug, Clone)]
 pub struct DeadLetters {
     transport: Arc<dyn Transport>,
@@ -241,15 +256,18 @@ impl DeadLetters {
     }
 
     async fn read(&self, filter: &DeadLetterFilter, window: u16) -> Result<Vec<DeadMessage>> {
-        let mut scan = Scan::within(self, window).await?;
+        let mut scan = Scan::reading(self, Extent::Window(window)).await?;
         let mut found = Vec::new();
         while let Some(letter) = scan.next().await? {
             if filter.matches(&letter.dead) {
                 found.push(letter.dead.clone());
             }
             scan.keep(letter);
+            if filter.is_used_up() {
+                scan.skip_rest();
+            }
         }
-        let _within_window = scan.finish().await;
+        let _within_window = scan.finish().await?;
         Ok(found)
     }
 
@@ -332,15 +350,13 @@ impl DeadLetters {
     /// As [`peek`](Self::peek), and [`ErrorKind::Unavailable`] if another reader holds originals.
     pub async fn discard(&self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
         let (has_originals, mut ids) = (self.has_originals().await?, BTreeSet::new());
-        let select = |dead: &DeadMessage| {
-            let is_selected = filter.matches(dead);
-            if is_selected && has_originals {
+        let note = |dead: &DeadMessage| {
+            if has_originals {
                 ids.extend(dead.message().message_id.as_deref().map(str::to_owned));
             }
-            is_selected
         };
-        let report = self.remove(Scan::whole_queue(self).await?, select).await?;
-        self.discard_originals(&ids)
+        let report = self.remove(Extent::WholeQueue, filter, note).await?;
+        self.discard_originals(ids)
             .await
             .map_err(|error| error.with_context("discarded", report.done.to_string()))?;
         Ok(report)
@@ -351,26 +367,32 @@ impl DeadLetters {
         &self,
         filter: &DeadLetterFilter,
     ) -> Result<DeadLetterReport> {
-        self.remove(Scan::within(self, self.window).await?, |dead| filter.matches(dead)).await
+        self.remove(Extent::Window(self.window), filter, |_| {}).await
     }
 
     async fn remove(
         &self,
-        mut scan: Scan<'_>,
-        mut select: impl FnMut(&DeadMessage) -> bool + Send,
+        extent: Extent,
+        filter: &DeadLetterFilter,
+        mut on_match: impl FnMut(&DeadMessage) + Send,
     ) -> Result<DeadLetterReport> {
+        let mut scan = Scan::changing(self, extent).await?;
         let mut report = DeadLetterReport::default();
         while let Some(letter) = scan.next().await? {
-            if select(&letter.dead) {
+            if filter.matches(&letter.dead) {
+                on_match(&letter.dead);
                 self.observer.report(&letter.dead, "discarded");
-                letter.delivery.ack();
+                scan.remove(letter);
                 report.done += 1;
             } else {
                 scan.keep(letter);
                 report.skipped += 1;
             }
+            if filter.is_used_up() {
+                scan.skip_rest();
+            }
         }
-        report.cover(scan.finish().await);
+        report.cover(scan.finish().await?);
         Ok(report)
     }
 

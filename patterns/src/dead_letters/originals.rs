@@ -6,7 +6,9 @@ use postrider_core::{
     Address, Envelope, Error, ErrorKind, Headers, PublisherExt, PublisherOptions, Result, Topology,
 };
 
-use super::{DeadLetters, DeadMessage, observer::Observer, scan::Scan, search::Progress};
+use super::{
+    DeadLetterFilter, DeadLetters, DeadMessage, observer::Observer, scan::Extent, search::Progress,
+};
 use crate::{
     io::{Need, declare_quietly},
     message::{format_time, headers, originals_queue},
@@ -70,7 +72,7 @@ impl DeadLetters {
     }
 
     /// Deletes the originals with these message IDs.
-    pub(super) async fn discard_originals(&self, ids: &BTreeSet<String>) -> Result<()> {
+    pub(super) async fn discard_originals(&self, ids: BTreeSet<String>) -> Result<()> {
         if ids.is_empty() {
             return Ok(());
         }
@@ -79,11 +81,10 @@ impl DeadLetters {
             observer: Observer::default(),
             ..self.originals()
         };
-        let select = |dead: &DeadMessage| {
+        let filter = DeadLetterFilter::all().matching(move |dead| {
             dead.message().message_id.as_deref().is_some_and(|id| ids.contains(id))
-        };
-        let coverage =
-            originals.remove(Scan::whole_queue(&originals).await?, select).await?.coverage;
+        });
+        let coverage = originals.remove(Extent::WholeQueue, &filter, |_| {}).await?.coverage;
         if coverage.is_complete() {
             return Ok(());
         }

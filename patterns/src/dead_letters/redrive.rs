@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{
     Coverage, DeadLetterFilter, DeadLetters, DeadMessage, is_drain_request,
-    scan::{Letter, Scan},
+    scan::{Extent, Letter, Scan},
     stored_task,
 };
 use crate::{error::codes, message::headers};
@@ -82,7 +82,7 @@ impl RedriveOptions {
 pub struct DeadLetterReport {
     /// Redriven or discarded messages.
     pub done: u64,
-    /// Messages that did not match the filter.
+    /// Messages that did not match the filter, or could no longer match it.
     pub skipped: u64,
     /// Messages of blocked keys, which are being [drained](crate::EventBus::drain_key).
     pub draining: u64,
@@ -102,6 +102,7 @@ pub struct DeadLetterReport {
 impl DeadLetterReport {
     pub(super) const fn cover(&mut self, coverage: Coverage) {
         (self.unseen, self.coverage) = (coverage.unread, coverage);
+        self.skipped += coverage.unneeded;
     }
 }
 
@@ -143,7 +144,7 @@ impl<'a> Redrive<'a> {
         let pace = |rate| Pace { next, interval: Duration::from_secs(1) / rate };
         Ok(Self {
             dead_letters,
-            scan: Scan::whole_queue(dead_letters).await?,
+            scan: Scan::changing(dead_letters, Extent::WholeQueue).await?,
             unconfirmed: VecDeque::new(),
             publisher,
             pace: options.per_second.map(pace),
@@ -157,14 +158,15 @@ impl<'a> Redrive<'a> {
     pub(super) async fn run(mut self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
         let published = self.publish_all(filter).await;
         while self.confirm_next().await {}
+        // Also after an error, or the confirmed messages would be redriven again.
+        let flushed = self.scan.flush().await;
         let Self { dead_letters, scan, publisher, pace, blocked_keys, mut report, .. } = self;
-        let result = match published {
-            Ok(()) => {
-                report.cover(scan.finish().await);
-                dead_letters.drain(&*publisher, pace, blocked_keys).await
-            }
-            Err(error) => Err(error),
+        let result = async {
+            published.and(flushed)?;
+            report.cover(scan.finish().await?);
+            dead_letters.drain(&*publisher, pace, blocked_keys).await
         };
+        let result = result.await;
         match result {
             Ok(()) => Ok(report),
             Err(error) => Err(error.with_context("moved", report.done.to_string())),
@@ -180,6 +182,9 @@ impl<'a> Redrive<'a> {
             while self.has_enough() && self.confirm_next().await {}
             if self.has_enough() {
                 return Ok(());
+            }
+            if filter.is_used_up() {
+                self.scan.skip_rest();
             }
             let Some(letter) = self.scan.next().await? else { return Ok(()) };
             if filter.matches(&letter.dead) {
@@ -203,7 +208,7 @@ impl<'a> Redrive<'a> {
             return Ok(());
         }
         // An edit would store a copy without the parts that could not be read.
-        let is_lossy = self.edited.is_some() && letter.delivery.info().malformed.is_some();
+        let is_lossy = self.edited.is_some() && letter.malformed.is_some();
         if self.options.address.is_none()
             && !is_lossy
             && !self.dead_letters.is_originals
@@ -215,7 +220,7 @@ impl<'a> Redrive<'a> {
                 self.fail(letter, error);
                 return Ok(());
             } else {
-                letter.delivery.ack();
+                self.scan.remove(letter);
             }
             self.blocked_keys.insert(key.to_owned());
             self.dead_letters.observer.report(dead, "left to its subscription, in order");
@@ -223,7 +228,7 @@ impl<'a> Redrive<'a> {
             return Ok(());
         }
         let invalid = |why| Error::new(ErrorKind::Invalid, "redrive", why);
-        if let Some(reason) = &letter.delivery.info().malformed {
+        if let Some(reason) = &letter.malformed {
             let why = format!("the message is malformed and cannot be copied: {reason}");
             self.fail(letter, invalid(why));
             return Ok(());
@@ -239,7 +244,7 @@ impl<'a> Redrive<'a> {
             self.fail(letter, error);
             return Ok(());
         }
-        self.wait_for_pace().await;
+        self.wait_for_pace().await?;
         match self.publisher.send(self.copy(dead, address)).await {
             Ok(confirm) => self.unconfirmed.push_back((confirm, letter)),
             Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Closed) => {
@@ -297,14 +302,18 @@ impl<'a> Redrive<'a> {
         }
     }
 
-    async fn wait_for_pace(&mut self) {
-        // Unconfirmed messages may be redriven twice after a lost connection.
-        while self.pace.as_ref().is_some_and(|pace| pace.next > self.dead_letters.now())
-            && self.confirm_next().await
-        {}
+    async fn wait_for_pace(&mut self) -> Result<()> {
+        // Messages that are unconfirmed, or not removed yet, may be redriven twice after a lost connection.
+        while self.pace.as_ref().is_some_and(|pace| pace.next > self.dead_letters.now()) {
+            if !self.confirm_next().await {
+                self.scan.flush().await?;
+                break;
+            }
+        }
         if let Some(pace) = &mut self.pace {
             pace.wait(self.dead_letters).await;
         }
+        Ok(())
     }
 
     async fn confirm_next(&mut self) -> bool {
@@ -320,7 +329,7 @@ impl<'a> Redrive<'a> {
                     if self.dead_letters.is_originals {
                         self.scan.keep(letter);
                     } else {
-                        letter.delivery.ack();
+                        self.scan.remove(letter);
                     }
                     self.report.done += 1;
                 }
@@ -331,7 +340,7 @@ impl<'a> Redrive<'a> {
     }
 
     fn fail(&mut self, letter: Letter, error: Error) {
-        let message = letter.delivery.message();
+        let message = letter.dead.message();
         let (id, message_type) = (message.message_id.as_deref(), message.message_type.as_deref());
         tracing::warn!(error = %Escaped(&error), id, message_type, "dead letter not redriven");
         self.report.failed += 1;

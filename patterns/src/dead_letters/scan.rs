@@ -1,268 +1,199 @@
-//! Reads a whole dead-letter queue in bounded memory.
+//! One pass over a dead-letter queue: by browsing where the broker can, and otherwise by consuming.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
+use std::{sync::Arc, time::Duration};
+
+use postrider_core::{
+    Consumer, Delivery, ErrorKind, Result,
+    browse::{Browser, Place},
 };
+use tokio::time::{Instant, sleep};
 
-use postrider_core::{Consumer, ConsumerOptions, Delivery, Error, ErrorKind, HeldDelivery, Result};
-use tokio::time::{Instant, sleep, timeout};
-
-use super::{Coverage, DeadLetters, DeadMessage, Fingerprint};
-
-/// After this silence, the queue is checked: another reader may hold the rest.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-const MAX_SILENCE: Duration = Duration::from_secs(30);
-
-/// How long a stopped consumer may receive messages.
-const CONSUMER_STOP_TIME: Duration = Duration::from_millis(50);
-
-const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+use super::{
+    Coverage, DeadLetters, DeadMessage,
+    browsing::Browsing,
+    consuming::{CONSUMER_STOP_TIME, Consuming},
+};
 
 /// How long a scan of the whole queue waits for another reader.
 const MAX_READER_WAIT: Duration = Duration::from_secs(5);
 
-/// Each needs a few hundred bytes here, and more in the broker.
-const MAX_HELD: usize = 500_000;
+const READER_CHECK_INTERVAL: Duration = CONSUMER_STOP_TIME.saturating_mul(2);
 
-/// The sizes of the messages are unknown at first.
-const FIRST_PREFETCH: u16 = 128;
-
-/// The size of the messages that a later consumer may prefetch. A full queue then needs a few dozen consumers.
-const PREFETCH_BYTES: u64 = 32 * 1024 * 1024;
-
-/// An estimate for the headers of a decoded dead letter.
-const HEADER_BYTES: u64 = 2 * 1024;
-
-/// Reads the dead letters that are in the queue at the start.
-///
-/// Unsettled ones are released in order at the end. The consumer would receive them again. A consumer ends at its
-/// prefetch, so a scan of the whole queue continues with further ones.
-pub(super) struct Scan<'a> {
-    dead_letters: &'a DeadLetters,
-    consumer: Option<Consumer>,
-    /// The number of consumers so far.
-    turn: u32,
-    prefetch: u16,
-    /// The deliveries of the current consumer in `held`.
-    used: usize,
-    is_whole_queue: bool,
-    held: BTreeMap<u64, Held>,
-    /// The keys of `held`, for dead letters with a message ID.
-    numbers: BTreeSet<(Fingerprint, u64)>,
-    coverage: Coverage,
-    read_bytes: u64,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The scan ends when it has kept so many dead letters. It does not wait for other readers.
+    Window(u16),
+    WholeQueue,
 }
 
-struct Held {
-    delivery: HeldDelivery,
-    attempt: u32,
-    turn: u32,
+impl Extent {
+    const fn max_wait(self) -> Duration {
+        match self {
+            Self::Window(_) => Duration::ZERO,
+            Self::WholeQueue => MAX_READER_WAIT,
+        }
+    }
+}
+
+/// Reads the dead letters that are in the queue at the start. Pass each to [`keep`](Self::keep) or [`remove`](Self::remove).
+pub(super) enum Scan<'a> {
+    Browsing(Browsing<'a>),
+    Consuming(Consuming<'a>),
 }
 
 pub(super) struct Letter {
-    number: u64,
     pub(super) dead: DeadMessage,
-    pub(super) delivery: Delivery,
+    /// Why parts of the message are missing.
+    pub(super) malformed: Option<Arc<str>>,
+    pub(super) handle: Handle,
+}
+
+pub(super) enum Handle {
+    Place(Place),
+    /// With its number in the scan.
+    Delivery(u64, Delivery),
 }
 
 impl<'a> Scan<'a> {
-    pub(super) async fn within(dead_letters: &'a DeadLetters, window: u16) -> Result<Self> {
-        let mut scan = Self::new(dead_letters, false);
-        scan.count(Duration::ZERO).await?;
-        scan.consume(window).await?;
-        Ok(scan)
+    /// Starts a scan that removes nothing.
+    pub(super) async fn reading(dead_letters: &'a DeadLetters, extent: Extent) -> Result<Self> {
+        let coverage = dead_letters.count_unread(dead_letters.now() + extent.max_wait()).await?;
+        Ok(match dead_letters.browser() {
+            Some(browser) => {
+                Self::Browsing(Browsing::new(dead_letters, browser, extent, coverage, None))
+            }
+            None => Self::Consuming(Consuming::start(dead_letters, extent, coverage).await?),
+        })
     }
 
-    pub(super) async fn whole_queue(dead_letters: &'a DeadLetters) -> Result<Self> {
-        let mut scan = Self::new(dead_letters, true);
-        scan.count(MAX_READER_WAIT).await?;
-        scan.consume(dead_letters.window.min(FIRST_PREFETCH)).await?;
-        Ok(scan)
-    }
-
-    fn new(dead_letters: &'a DeadLetters, is_whole_queue: bool) -> Self {
-        Self {
-            dead_letters,
-            consumer: None,
-            turn: 0,
-            prefetch: 0,
-            used: 0,
-            is_whole_queue,
-            held: BTreeMap::new(),
-            numbers: BTreeSet::new(),
-            coverage: Coverage::default(),
-            read_bytes: 0,
+    /// Starts a scan whose dead letters no other one can redrive or remove meanwhile.
+    pub(super) async fn changing(dead_letters: &'a DeadLetters, extent: Extent) -> Result<Self> {
+        let Some(browser) = dead_letters.browser() else {
+            return Self::reading(dead_letters, extent).await;
+        };
+        let deadline = dead_letters.now() + extent.max_wait();
+        let reservation = dead_letters.reserve(browser, deadline).await?;
+        let mut coverage = dead_letters.count_unread(deadline).await?;
+        if reservation.is_some() {
+            return Ok(Self::Browsing(Browsing::new(
+                dead_letters,
+                browser,
+                extent,
+                coverage,
+                reservation,
+            )));
         }
-    }
-
-    async fn count(&mut self, max_wait: Duration) -> Result<()> {
-        let deadline = self.dead_letters.now() + max_wait;
-        let mut earlier = None;
-        loop {
-            let count = self.dead_letters.full_count().await?;
-            let is_late = self.dead_letters.now() >= deadline;
-            self.coverage.unread = match count {
-                // A reader stops its consumer before it releases its dead letters, so the count rises for a while.
-                Some(count) if is_late || earlier == Some(count) => count,
-                None if is_late => self.dead_letters.count().await?,
-                _ => {
-                    earlier = count;
-                    sleep(2 * CONSUMER_STOP_TIME).await;
-                    continue;
-                }
-            };
-            self.coverage.has_other_reader = count.is_none();
-            return Ok(());
+        // Beside an ordinary consumer, only a delivery keeps a dead letter from being handled twice.
+        match Consuming::start(dead_letters, extent, coverage).await {
+            Err(error) if error.kind() == ErrorKind::Locked => {
+                coverage.has_other_reader = true;
+                let nothing = Extent::Window(0);
+                Ok(Self::Browsing(Browsing::new(dead_letters, browser, nothing, coverage, None)))
+            }
+            started => started.map(Self::Consuming),
         }
-    }
-
-    async fn consume(&mut self, prefetch: u16) -> Result<()> {
-        let prefetch = u16::try_from(self.coverage.unread).unwrap_or(u16::MAX).min(prefetch);
-        if prefetch == 0 {
-            return Ok(());
-        }
-        let DeadLetters { transport, queue, .. } = self.dead_letters;
-        self.dead_letters.refuse_negative_limit().await?;
-        let options = ConsumerOptions::default().with_prefetch(prefetch);
-        self.consumer = Some(transport.consumer(queue, options).await?);
-        (self.turn, self.prefetch, self.used) = (self.turn + 1, prefetch, 0);
-        Ok(())
-    }
-
-    fn next_prefetch(&self) -> u16 {
-        let fitting = PREFETCH_BYTES * self.coverage.read / self.read_bytes.max(1);
-        u16::try_from(fitting).unwrap_or(u16::MAX).clamp(1, self.prefetch.saturating_mul(8))
     }
 
     /// Returns `None` at the end, or if another reader holds the rest or the window is full.
     pub(super) async fn next(&mut self) -> Result<Option<Letter>> {
-        let mut deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE);
-        let mut was_empty = false;
-        while self.coverage.unread > 0 && self.held.len() < MAX_HELD {
-            if self.room() == 0 {
-                if !self.is_whole_queue {
-                    break;
-                }
-                self.consume(self.next_prefetch()).await?;
-            }
-            let Some(consumer) = &mut self.consumer else { break };
-            match timeout(CHECK_INTERVAL, consumer.recv()).await {
-                Ok(Some(delivery)) => match self.accept(delivery?) {
-                    Some(letter) => return Ok(Some(letter)),
-                    None => deadline = self.dead_letters.transport.env().deadline(MAX_SILENCE),
-                },
-                Ok(None) => {
-                    let why = "the transport was closed";
-                    return Err(Error::new(ErrorKind::Closed, "dead letters", why));
-                }
-                // The rest may be on its way at the first check.
-                Err(_elapsed) if was_empty => {
-                    self.coverage.has_other_reader = true;
-                    break;
-                }
-                Err(_elapsed) => was_empty = !self.dead_letters.has_more(deadline).await?,
-            }
+        match self {
+            Self::Browsing(scan) => scan.next().await,
+            Self::Consuming(scan) => scan.next().await,
         }
-        Ok(None)
     }
 
-    /// Returns `None` for a dead letter that is held already. After a lost connection, those are redelivered.
-    fn accept(&mut self, delivery: Delivery) -> Option<Letter> {
-        let dead = DeadMessage::new(Arc::clone(delivery.envelope()));
-        if delivery.info().redelivered {
-            let (fingerprint, attempt) = (dead.fingerprint(), delivery.info().attempt);
-            let mut equal = self.numbers.range((fingerprint, 0)..=(fingerprint, u64::MAX));
-            let is_earlier = |number| self.held.get(number).is_some_and(|it| it.attempt < attempt);
-            if let Some(&(_, number)) = equal.find(|(_, number)| is_earlier(number)) {
-                self.keep(Letter { number, dead, delivery });
-                return None;
+    pub(super) fn keep(&mut self, Letter { dead, handle, .. }: Letter) {
+        match (self, handle) {
+            (Self::Browsing(scan), _) => scan.keep(),
+            (Self::Consuming(scan), Handle::Delivery(number, delivery)) => {
+                scan.keep(number, &dead, delivery);
             }
+            (Self::Consuming(_), Handle::Place(_)) => unreachable!("a letter of another scan"),
         }
-        self.read_bytes += dead.message().body.len() as u64 + HEADER_BYTES;
-        let Coverage { read, unread, .. } = &mut self.coverage;
-        (*read, *unread) = (*read + 1, *unread - 1);
-        self.dead_letters.progress.report(*read, *read + *unread);
-        Some(Letter { number: *read, dead, delivery })
     }
 
-    pub(super) fn keep(&mut self, Letter { number, dead, delivery }: Letter) {
-        if dead.message().message_id.is_some() {
-            self.numbers.insert((dead.fingerprint(), number));
+    /// The dead letter may stay until [`flush`](Self::flush) or [`finish`](Self::finish).
+    pub(super) fn remove(&mut self, letter: Letter) {
+        match (self, letter.handle) {
+            (_, Handle::Delivery(_, delivery)) => delivery.ack(),
+            (Self::Browsing(scan), Handle::Place(place)) => scan.remove(place),
+            (Self::Consuming(_), Handle::Place(_)) => unreachable!("a letter of another scan"),
         }
-        let (attempt, turn) = (delivery.info().attempt, self.turn);
-        let earlier = self.held.insert(number, Held { delivery: delivery.hold(), attempt, turn });
-        self.used += usize::from(earlier.is_none_or(|earlier| earlier.turn != turn));
     }
 
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        match self {
+            Self::Browsing(scan) => scan.flush().await,
+            Self::Consuming(_) => Ok(()),
+        }
+    }
+
+    /// Ends a scan that browses. One that consumes reads on, or the dead letters could change their order.
+    pub(super) fn skip_rest(&mut self) {
+        if let Self::Browsing(scan) = self {
+            scan.skip_rest();
+        }
+    }
+
+    /// The number of dead letters that the caller may have at once, before it keeps or removes them.
     pub(super) fn room(&self) -> usize {
-        usize::from(self.prefetch).saturating_sub(self.used)
+        match self {
+            Self::Browsing(scan) => scan.room(),
+            Self::Consuming(scan) => scan.room(),
+        }
     }
 
-    /// Waits until a following scan finds the released dead letters.
-    pub(super) async fn finish(mut self) -> Coverage {
-        drop(self.consumer.take());
-        if self.coverage.read > self.held.len() as u64 {
-            // Over AMQP 1.0, RabbitMQ may deliver released messages to a stopped consumer with
-            // credit.
-            sleep(CONSUMER_STOP_TIME).await;
-        }
-        let mut expected = self.coverage.unread;
-        // The releases of different consumers could overtake each other.
-        for turn in 1..=self.turn {
-            let (own, later): (BTreeMap<_, _>, _) =
-                std::mem::take(&mut self.held).into_iter().partition(|(_, held)| held.turn == turn);
-            self.held = later;
-            let patience = CHECK_INTERVAL + Duration::from_millis(own.len() as u64);
-            for held in own.into_values() {
-                held.delivery.release();
-                expected += 1;
-            }
-            self.dead_letters.wait_for_count(expected, patience).await;
-        }
-        self.coverage
-    }
-}
-
-impl Drop for Scan<'_> {
-    fn drop(&mut self) {
-        drop(self.consumer.take());
-        for held in std::mem::take(&mut self.held).into_values() {
-            held.delivery.release();
+    /// Waits until a following scan can have the dead letters that stay.
+    pub(super) async fn finish(self) -> Result<Coverage> {
+        match self {
+            Self::Browsing(scan) => scan.finish().await,
+            Self::Consuming(scan) => Ok(scan.finish().await),
         }
     }
 }
 
 impl DeadLetters {
-    /// Gives up if the count does not rise for `patience`: another reader may have taken the dead letters.
-    async fn wait_for_count(&self, expected: u64, patience: Duration) {
-        let (mut highest, mut deadline) = (0, self.now() + patience);
-        while let Ok(ready) = self.count().await
-            && ready < expected
-        {
-            if ready > highest {
-                (highest, deadline) = (ready, self.now() + patience);
-            } else if self.now() >= deadline {
-                return;
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.transport.browser().filter(|_| self.transport.capabilities().browsing)
+    }
+
+    /// Returns `None` if the queue still has a consumer or another reservation at the deadline.
+    async fn reserve(&self, browser: &dyn Browser, deadline: Instant) -> Result<Option<Consumer>> {
+        // It explains a missing queue better than the transport.
+        self.info().await?;
+        loop {
+            match browser.reserve(&self.queue).await {
+                Err(error) if error.kind() == ErrorKind::Locked => {}
+                reserved => return reserved.map(Some),
             }
-            sleep(RELEASE_CHECK_INTERVAL).await;
+            if self.now() >= deadline {
+                return Ok(None);
+            }
+            sleep(READER_CHECK_INTERVAL).await;
         }
     }
 
-    async fn has_more(&self, deadline: Instant) -> Result<bool> {
-        let is_late = self.now() >= deadline;
-        match self.count().await {
-            Ok(count) if is_late && count > 0 => {
-                let why =
-                    "the queue has dead letters, but delivers none; another consumer may hold them";
-                Err(Error::new(ErrorKind::TimedOut, "dead letters", why)
-                    .with_context("queue", self.queue.clone()))
-            }
-            Ok(count) => Ok(count > 0),
-            Err(error) if error.is_retryable() && !is_late => Ok(true),
-            Err(error) => Err(error),
+    /// Returns the coverage at the start of a scan. Waits for other readers until the deadline.
+    async fn count_unread(&self, deadline: Instant) -> Result<Coverage> {
+        let mut earlier = None;
+        loop {
+            let count = self.full_count().await?;
+            let is_late = self.now() >= deadline;
+            let unread = match count {
+                // A reader stops its consumer before it releases its dead letters, so the count rises for a while.
+                Some(count) if is_late || earlier == Some(count) => count,
+                None if is_late => self.count().await?,
+                _ => {
+                    earlier = count;
+                    sleep(READER_CHECK_INTERVAL).await;
+                    continue;
+                }
+            };
+            return Ok(Coverage {
+                unread,
+                has_other_reader: count.is_none(),
+                ..Coverage::default()
+            });
         }
     }
 }

@@ -123,7 +123,7 @@ fn dead_letters(overview: &Overview, service: &ServiceOverview) -> Vec<FleetProb
 
 /// Returns the error of a part's latest dead letter, unless that may have been discarded or redriven.
 ///
-/// It judges by counts, because reading the dead letters would hide them from other tools. Counts miss a removal while
+/// It judges by counts, because reading the dead letters can hide them from other tools. Counts miss a removal while
 /// another instance adds a dead letter, so the message does not claim that this one is still there.
 fn latest_error<'a>(
     service: &'a ServiceOverview,

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream::BoxStream};
 use postrider_core::{
     Capabilities, Confirm, Consumer, ConsumerOptions, Env, Envelope, Error, ErrorKind, EventSender,
     Health, MissingResource, Plan, Publisher, PublisherOptions, QueueInfo, Result, Topology,
-    Transport, TransportEvent, Verdict,
+    Transport, TransportEvent, Verdict, browse::Browser,
 };
 use tokio::time::sleep;
 
@@ -177,6 +177,10 @@ impl Transport for Cluster {
 
     async fn purge(&self, queue: &str) -> Result<u64> {
         self.inner.purge(queue).await
+    }
+
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.inner.browser()
     }
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {

@@ -6,9 +6,10 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use postrider_core::{
-    Action, Capabilities, Consumer, ConsumerOptions, Delivery, Env, Error, ErrorKind, EventSender,
-    HeaderValue, Health, MissingResource, Plan, Publisher, PublisherOptions, QueueInfo, Result,
-    Settlement, SettlementSink, Topology, Transport, TransportEvent,
+    Action, Capabilities, Consumer, ConsumerOptions, Delivery, Env, Envelope, Error, ErrorKind,
+    EventSender, HeaderValue, Health, MissingResource, Plan, Publisher, PublisherOptions,
+    QueueInfo, Result, Settlement, SettlementSink, Topology, Transport, TransportEvent,
+    browse::{Browsed, Browser, Place},
 };
 
 /// Header with the reason for which [`TestTransport`] reports the message as malformed.
@@ -65,7 +66,8 @@ impl TestTransport {
     /// Counts neither unsettled nor delayed messages, as RabbitMQ.
     pub(crate) fn counting_only_ready(inner: Arc<dyn Transport>) -> Arc<dyn Transport> {
         let mut transport = Self::new(inner);
-        Arc::get_mut(&mut transport).unwrap().counts_only_ready = true;
+        let own = Arc::get_mut(&mut transport).unwrap();
+        (own.counts_only_ready, own.capabilities.browsing) = (true, false);
         transport
     }
 
@@ -180,10 +182,14 @@ impl SettlementSink for Original {
     }
 }
 
+fn malformed(envelope: &Envelope) -> Option<Arc<str>> {
+    envelope.message.headers.get(MALFORMED).and_then(HeaderValue::as_text).map(Into::into)
+}
+
 fn alter(delivery: Delivery) -> Delivery {
     let (envelope, mut info) = (Arc::clone(delivery.envelope()), delivery.info().clone());
     let header = |name| envelope.message.headers.get(name);
-    info.malformed = header(MALFORMED).and_then(HeaderValue::as_text).map(Into::into);
+    info.malformed = malformed(&envelope);
     if let Some(forged) = header(FORGED_FAILURES).and_then(HeaderValue::as_int) {
         let forged = u32::try_from(forged).unwrap();
         info.failures += forged;
@@ -253,6 +259,10 @@ impl Transport for TestTransport {
         self.inner.purge(queue).await
     }
 
+    fn browser(&self) -> Option<&dyn Browser> {
+        self.inner.browser().map(|_| self as _)
+    }
+
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
         self.inner.publisher(options).await
     }
@@ -286,5 +296,22 @@ impl Transport for TestTransport {
 
     async fn close(&self, deadline: std::time::Duration) -> Result<()> {
         self.inner.close(deadline).await
+    }
+}
+
+#[async_trait]
+impl Browser for TestTransport {
+    async fn page(&self, queue: &str, after: Place, max_messages: u16) -> Result<Vec<Browsed>> {
+        let mut page = self.inner.browser().unwrap().page(queue, after, max_messages).await?;
+        page.iter_mut().for_each(|it| it.malformed = malformed(&it.envelope));
+        Ok(page)
+    }
+
+    async fn reserve(&self, queue: &str) -> Result<Consumer> {
+        self.inner.browser().unwrap().reserve(queue).await
+    }
+
+    async fn delete(&self, queue: &str, places: &[Place]) -> Result<u64> {
+        self.inner.browser().unwrap().delete(queue, places).await
     }
 }

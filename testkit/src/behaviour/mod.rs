@@ -5,6 +5,7 @@
 
 mod admin;
 mod base;
+mod browsing;
 #[cfg(feature = "patterns")]
 pub(crate) mod calls;
 mod churn;
@@ -194,6 +195,7 @@ pub(crate) fn behaviours() -> Vec<Behaviour> {
         topology::behaviours(),
         routing::behaviours(),
         admin::behaviours(),
+        browsing::behaviours(),
         closing::behaviours(),
         recovery::behaviours(),
         replies::behaviours(),

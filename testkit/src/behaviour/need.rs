@@ -35,6 +35,7 @@ pub enum Need {
     Fault(Fault),
     /// A part of `Topology`.
     Capability(Capability),
+    Browsing,
 }
 
 impl Need {
@@ -51,6 +52,7 @@ impl Need {
             Self::ExclusiveConsumers => capabilities.exclusive_consumers,
             Self::NestedHeaders => capabilities.nested_headers,
             Self::RejectReason => capabilities.reject_reason,
+            Self::Browsing => capabilities.browsing,
             Self::DirectReplies => capabilities.reply_mode == ReplyMode::Direct,
             Self::Fault(fault) => faults.contains(fault),
             Self::Capability(capability) => capabilities.has(*capability),
@@ -88,6 +90,7 @@ mod tests {
             Need::NestedHeaders,
             Need::RejectReason,
             Need::DirectReplies,
+            Need::Browsing,
             Need::Fault(Fault::Alarm),
         ] {
             assert!(!need.is_met(&capabilities, &[Fault::ConnectionLoss]), "{need}");

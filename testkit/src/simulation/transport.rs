@@ -11,7 +11,9 @@ use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use postrider_core::{
     Capabilities, Confirm, Consumer, ConsumerOptions, Delivery, Env, Envelope, Health, Plan,
     Publisher, PublisherOptions, QueueInfo, Result, Settlement, SettlementSink, Topology,
-    Transport, TransportEvent, Verdict, connection::send_batch,
+    Transport, TransportEvent, Verdict,
+    browse::{Browsed, Browser, Place},
+    connection::send_batch,
 };
 use tokio::time::sleep;
 
@@ -79,6 +81,10 @@ impl Transport for BrokerLink {
         self.request(self.link.connection.purge(queue)).await
     }
 
+    fn browser(&self) -> Option<&dyn Browser> {
+        Some(self)
+    }
+
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
         let inner = self.request(self.link.connection.publisher(options)).await?;
         Ok(Arc::new(LinkPublisher { link: Arc::clone(&self.link), inner }))
@@ -112,6 +118,24 @@ impl Transport for BrokerLink {
 
     async fn close(&self, deadline: Duration) -> Result<()> {
         self.link.connection.close(deadline).await
+    }
+}
+
+#[async_trait]
+impl Browser for BrokerLink {
+    async fn page(&self, queue: &str, after: Place, max_messages: u16) -> Result<Vec<Browsed>> {
+        self.request(self.link.connection.page(queue, after, max_messages)).await
+    }
+
+    async fn reserve(&self, queue: &str) -> Result<Consumer> {
+        self.request(self.link.connection.reserve(queue)).await
+    }
+
+    async fn delete(&self, queue: &str, places: &[Place]) -> Result<u64> {
+        self.link.reach("before it deletes messages");
+        let deleted = self.request(self.link.connection.delete(queue, places)).await;
+        self.link.reach("after it has deleted messages");
+        deleted
     }
 }
 

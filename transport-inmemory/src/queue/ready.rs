@@ -9,6 +9,12 @@ use chrono::{DateTime, Utc};
 use postrider_core::{Envelope, QueueKind, deaths::DeathHistory};
 use tokio::time::Instant;
 
+/// The rank and the position of a ready message. Keys rise in the order of delivery.
+pub(crate) type Key = (i64, i64);
+
+/// The ranks of the requeued messages of a quorum queue begin here. Other messages have minus their priority.
+const REQUEUED: i64 = i64::MIN / 2;
+
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) envelope: Arc<Envelope>,
@@ -28,6 +34,10 @@ pub(crate) struct Entry {
 impl Entry {
     pub(crate) fn bytes(&self) -> usize {
         self.envelope.message.body.len()
+    }
+
+    const fn key(&self, rank: i64) -> Key {
+        (rank, self.position.cast_signed())
     }
 }
 
@@ -51,13 +61,26 @@ impl PriorityLevel {
             self.requeued.pop_first().map(|(_, entry)| entry)
         }
     }
+
+    fn behind(&self, rank: i64, after: Key) -> impl Iterator<Item = (Key, &Entry)> {
+        let start = self.fresh.partition_point(|entry| entry.key(rank) <= after);
+        let entries = self.requeued.values().chain(self.fresh.range(start..));
+        entries.map(move |entry| (entry.key(rank), entry)).skip_while(move |(key, _)| *key <= after)
+    }
+
+    fn remove(&mut self, position: u64) -> Option<Entry> {
+        match self.fresh.binary_search_by_key(&position, |entry| entry.position) {
+            Ok(index) => self.fresh.remove(index),
+            Err(_) => self.requeued.remove(&position),
+        }
+    }
 }
 
 #[derive(Debug)]
 pub(crate) struct ReadyMessages {
     kind: QueueKind,
-    /// Requeued messages of a quorum queue. They are delivered first, whatever their priority.
-    requeued: VecDeque<Entry>,
+    /// Requeued messages of a quorum queue, with their ranks. They are delivered first, whatever their priority.
+    requeued: VecDeque<(i64, Entry)>,
     /// Highest priority first.
     levels: Vec<(u8, PriorityLevel)>,
     len: usize,
@@ -100,7 +123,8 @@ impl ReadyMessages {
         self.len += 1;
         self.bytes += entry.bytes();
         if self.kind == QueueKind::Quorum {
-            self.requeued.push_back(entry);
+            let rank = self.requeued.back().map_or(REQUEUED, |(last, _)| last + 1);
+            self.requeued.push_back((rank, entry));
         } else {
             self.level(entry.priority).requeued.insert(entry.position, entry);
         }
@@ -108,12 +132,36 @@ impl ReadyMessages {
 
     /// Restores the order of arrival among the requeued messages of a quorum queue.
     pub(crate) fn sort_requeued(&mut self) {
-        self.requeued.make_contiguous().sort_by_key(|entry| entry.position);
+        self.requeued.make_contiguous().sort_by_key(|(_, entry)| entry.position);
+        self.requeued.iter_mut().for_each(|(rank, _)| *rank = REQUEUED);
+    }
+
+    /// Returns the messages with a higher key, in the order of delivery.
+    pub(crate) fn behind(&self, after: Key) -> impl Iterator<Item = (Key, &Entry)> {
+        let start = self.requeued.partition_point(|(rank, entry)| entry.key(*rank) <= after);
+        let requeued = self.requeued.range(start..).map(|(rank, entry)| (entry.key(*rank), entry));
+        let levels = self.levels.iter();
+        requeued
+            .chain(levels.flat_map(move |(priority, it)| it.behind(-i64::from(*priority), after)))
+    }
+
+    pub(crate) fn remove(&mut self, key: Key) -> Option<Entry> {
+        let entry = match self.requeued.binary_search_by_key(&key, |(rank, it)| it.key(*rank)) {
+            Ok(index) => self.requeued.remove(index)?.1,
+            Err(_) => {
+                let level =
+                    self.levels.iter_mut().find(|(priority, _)| -i64::from(*priority) == key.0)?;
+                level.1.remove(key.1.cast_unsigned())?
+            }
+        };
+        self.len -= 1;
+        self.bytes -= entry.bytes();
+        Some(entry)
     }
 
     pub(crate) fn pop(&mut self) -> Option<Entry> {
         let entry = match self.requeued.pop_front() {
-            Some(entry) => entry,
+            Some((_, entry)) => entry,
             None => self.levels.iter_mut().find_map(|(_, level)| level.pop())?,
         };
         self.len -= 1;
@@ -126,15 +174,15 @@ impl ReadyMessages {
     fn fronts(&self) -> impl Iterator<Item = &Entry> {
         let levels = if self.kind == QueueKind::Quorum { usize::MAX } else { 1 };
         let fresh = self.levels.iter().filter_map(|(_, level)| level.front()).take(levels);
-        self.requeued.front().into_iter().chain(fresh)
+        self.requeued.front().map(|(_, entry)| entry).into_iter().chain(fresh)
     }
 
     pub(crate) fn pop_expired(&mut self, now: Instant) -> Option<Entry> {
         let has_expired = |entry: &Entry| entry.expires.is_some_and(|expires| expires <= now);
         let position = self.fronts().find(|entry| has_expired(entry))?.position;
         let is_expired = |front: &Entry| front.position == position;
-        let entry = if self.requeued.front().is_some_and(is_expired) {
-            self.requeued.pop_front()?
+        let entry = if self.requeued.front().is_some_and(|(_, entry)| is_expired(entry)) {
+            self.requeued.pop_front()?.1
         } else {
             let level =
                 self.levels.iter_mut().find(|(_, level)| level.front().is_some_and(is_expired))?;
@@ -154,12 +202,15 @@ impl ReadyMessages {
         let entries = |levels: &Self| -> (usize, usize, usize) {
             let all = levels.levels.iter();
             let all = all.flat_map(|(_, level)| level.requeued.values().chain(&level.fresh));
-            all.chain(&levels.requeued).fold((0, 0, 0), |(count, bytes, weight), entry| {
-                (count + 1, bytes + entry.bytes(), weight + entry.weight)
-            })
+            all.chain(levels.requeued.iter().map(|(_, entry)| entry)).fold(
+                (0, 0, 0),
+                |(count, bytes, weight), entry| {
+                    (count + 1, bytes + entry.bytes(), weight + entry.weight)
+                },
+            )
         };
         let (before, _, weight_before) = entries(self);
-        self.requeued.retain(&keep);
+        self.requeued.retain(|(_, entry)| keep(entry));
         for (_, level) in &mut self.levels {
             level.requeued.retain(|_, entry| keep(entry));
             level.fresh.retain(&keep);

@@ -16,7 +16,7 @@ use super::{
     delayed::DelayedMessages,
     envelope_pool::EnvelopePool,
     kept::KeptDeadLetters,
-    ready::{Entry, ReadyMessages},
+    ready::{Entry, Key, ReadyMessages},
 };
 
 /// The approximate overhead of a message in memory.
@@ -380,6 +380,15 @@ impl QueueState {
     /// Returns the number of dropped messages.
     pub(crate) fn purge(&mut self) -> u64 {
         self.drop_unless(|_| false) + self.take_kept().len() as u64
+    }
+
+    pub(crate) const fn ready(&self) -> &ReadyMessages {
+        &self.ready
+    }
+
+    /// Returns whether the message was there.
+    pub(crate) fn drop_ready(&mut self, key: Key) -> bool {
+        self.ready.remove(key).inspect(|entry| self.release_memory(entry)).is_some()
     }
 
     pub(crate) fn restart(&mut self) {

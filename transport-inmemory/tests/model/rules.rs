@@ -254,6 +254,7 @@ async fn reports_its_capabilities() {
     expected.exclusive_consumers = true;
     expected.nested_headers = true;
     expected.reject_reason = true;
+    expected.browsing = true;
     assert_eq!(InMemory::connect("memory://").unwrap().capabilities(), &expected);
 }
 

@@ -123,15 +123,31 @@ impl Entry {
         Ok(entries)
     }
 
+    /// Takes out one ready entry.
+    pub(super) fn take_at(
+        db: Db<'_>,
+        queue: i64,
+        rank: i64,
+        position: i64,
+    ) -> Outcome<Option<Self>> {
+        let sql =
+            select_entries!("where queue = ?1 and holder = 0 and rank = ?2 and position = ?3");
+        let entry = db.row(sql, [queue, rank, position], Self::read)?;
+        entry.iter().try_for_each(|entry| entry.delete_ready(db, queue))?;
+        Ok(entry)
+    }
+
+    fn delete_ready(&self, db: Db<'_>, queue: i64) -> Outcome {
+        let sql = "delete from postrider_broker_messages where queue = ?1 and holder = 0 and rank = ?2 and position = ?3";
+        db.run(sql, [queue, self.rank, self.position]).map(drop)
+    }
+
     pub(super) fn take_expired(db: Db<'_>, queue: i64, max: i64) -> Outcome<Vec<Self>> {
         let sql = select_entries!(
             "indexed by postrider_broker_messages_expires where queue = ?1 and holder = 0 and expires <= ?2 limit ?3"
         );
         let entries = db.rows(sql, [queue, db.now, max], Self::read)?;
-        for entry in &entries {
-            let sql = "delete from postrider_broker_messages where queue = ?1 and holder = 0 and rank = ?2 and position = ?3";
-            db.run(sql, [queue, entry.rank, entry.position])?;
-        }
+        entries.iter().try_for_each(|entry| entry.delete_ready(db, queue))?;
         Ok(entries)
     }
 

@@ -3,6 +3,7 @@
 //! There is no server. Each transaction does all that follows from its changes: it gives messages to the consumers of any
 //! process, and forwards dead letters. So a transport only reads the messages that are marked as its own.
 
+mod browsing;
 pub(crate) mod consumers;
 mod db;
 mod entry;

@@ -245,7 +245,7 @@ impl<'a> OpenQueue<'a> {
         Ok(entries)
     }
 
-    fn count_out(&mut self, ready: &[Entry]) {
+    pub(super) fn count_out(&mut self, ready: &[Entry]) {
         self.ready -= ready.len() as i64;
         self.bytes -= ready.iter().map(|it| it.bytes).sum::<i64>();
     }

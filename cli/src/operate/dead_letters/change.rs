@@ -10,7 +10,7 @@ use postrider::{
     operations::Proposal,
 };
 
-use super::{filter::Filter, inspect::find_one};
+use super::{filter::Filter, inspect::one_of};
 use crate::{
     Result,
     operate::{
@@ -58,7 +58,8 @@ impl Selection {
     /// Fails if different dead letters have the ID.
     pub(super) async fn resolve_one(self, letters: &DeadLetters) -> Result<DeadMessage> {
         let id = self.only_id().ok_or("--body and --merge need exactly one ID")?.to_owned();
-        let (dead, others) = find_one(letters, &self.filter.build(), &id).await?;
+        let found = letters.find(&self.filter.build(), &[&id]).await?.pop().flatten();
+        let (dead, others) = one_of(found, letters, &id)?;
         check_whole_id(self.abbreviations, &id, &dead)?;
         others.map_or(Ok(dead), |others| Err(others.into()))
     }
@@ -74,11 +75,12 @@ impl Selection {
     /// Resolves all IDs before anything changes. Also returns how many are missing.
     async fn resolve(self, letters: &DeadLetters) -> Result<(Letters, u64)> {
         if self.is_search() {
-            let (filter, mut found) = (self.into_filter(), Vec::new());
+            let (first, filter, mut found) = (self.first, self.into_filter(), Vec::new());
             let visit = |dead: &DeadMessage| {
                 found.extend(filter.matches(dead).then(|| (dead.id(), dead.fingerprint())));
+                first == Some(found.len() as u64)
             };
-            let coverage = letters.search(visit).await?;
+            let coverage = letters.search_until(visit).await?;
             if !coverage.is_complete() {
                 let advice = "To change those that can be read without a count, add --yes";
                 return Err(format!("nothing was changed: {coverage}. {advice}").into());

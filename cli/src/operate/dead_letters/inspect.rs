@@ -39,7 +39,7 @@ pub(super) async fn list(
     let (mut matches, mut rows, mut whole) = (0, Vec::new(), Vec::new());
     let visit = |dead: &DeadMessage| {
         if !filter.matches(dead) {
-            return;
+            return false;
         }
         matches += 1;
         if matches <= max && json {
@@ -49,14 +49,18 @@ pub(super) async fn list(
             let error = dead.error().map(short).unwrap_or_default();
             rows.push([dead.id(), message_type, time(dead), reason, error, dead.preview(&wanted)]);
         }
+        // One further match shows that the list is not all.
+        matches > max
     };
-    let coverage = letters.search(visit).await?;
+    let coverage = letters.search_until(visit).await?;
     let mut text = match json {
         true => output::json(&whole.iter().map(DeadMessage::annotated).collect::<Vec<_>>())?,
         false => table(["ID", "TYPE", "TIME (UTC)", "REASON", "ERROR", "BODY"], rows),
     };
     if matches > max {
-        let more = format!("These are {max} of {matches}. For all, add: --max {matches}\n");
+        let bound = if coverage.unneeded > 0 { "at most " } else { "" };
+        let total = matches as u64 + coverage.unneeded;
+        let more = format!("These are {max} of {bound}{total}. For all, add: --max {total}\n");
         if json { eprint!("{more}") } else { text += &more }
     }
     Ok((text, cut_short(coverage)))
@@ -102,16 +106,15 @@ pub(super) async fn groups(
     Ok((text, cut_short(coverage).or(more)))
 }
 
-/// Returns the dead letter with an ID, and advice if different ones share that ID.
-pub(super) async fn find_one(
+/// Returns the dead letter that was found for an ID, and advice if different ones share that ID.
+pub(super) fn one_of(
+    found: Option<Found>,
     letters: &DeadLetters,
-    filter: &DeadLetterFilter,
     id: &str,
 ) -> Result<(DeadMessage, Option<String>)> {
-    let Found { first, fingerprints, .. } = (letters.find(filter, &[id]).await?.pop().flatten())
-        .ok_or_else(|| {
-            format!("there is no dead letter with the ID '{id}' in {}", letters.queue())
-        })?;
+    let Found { first, fingerprints, .. } = found.ok_or_else(|| {
+        format!("there is no dead letter with the ID '{id}' in {}", letters.queue())
+    })?;
     let different = BTreeSet::from_iter(fingerprints);
     let others = (different.len() > 1).then(|| {
         let some: Vec<_> = different.iter().take(10).map(ToString::to_string).collect();
@@ -127,7 +130,8 @@ pub(super) async fn show(
     body: bool,
     json: bool,
 ) -> Result<String> {
-    let (dead, others) = find_one(letters, &DeadLetterFilter::all(), id).await?;
+    let found = letters.find_first(&DeadLetterFilter::all(), id).await?;
+    let (dead, others) = one_of(found, letters, id)?;
     if let Some(others) = others {
         eprintln!("warning: {}", printable(&others));
     }

@@ -36,7 +36,7 @@ enum Command {
         queue: String,
         #[command(flatten)]
         filter: Filter,
-        /// Maximum number to print. The whole queue is searched anyway
+        /// Maximum number to print. On RabbitMQ and NATS, the whole queue is searched anyway
         #[arg(long, value_name = "NUMBER", default_value_t = 1_000)]
         max: usize,
         /// Print JSON

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 #[derive(Default)]
 pub(super) struct Activity {
-    /// Held by each search and repair, which would hide dead letters from each other.
+    /// Held by each search and repair, which could hide dead letters from each other.
     pub(super) turn: tokio::sync::Mutex<()>,
     /// The number of repairs so far. Each outdates all searches.
     pub(super) repairs: AtomicU64,

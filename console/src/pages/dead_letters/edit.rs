@@ -114,7 +114,7 @@ async fn load(
     reader: &Arc<Reader>,
     fingerprint: Fingerprint,
 ) -> Result<DeadMessage, Failure> {
-    if let Some(dead) = reader.last().and_then(|it| it.index.messages.get(&fingerprint).cloned()) {
+    if let Some(dead) = reader.message(fingerprint) {
         return Ok(dead);
     }
     let id = fingerprint.to_string();

@@ -111,10 +111,10 @@ pub(super) async fn show(
 
 /// Returns `None` if the answer needs a search.
 fn known(reader: &Reader, wanted: Fingerprint) -> Option<Result<Page, Failure>> {
-    let search = reader.last()?;
-    if let Some(dead) = search.index.messages.get(&wanted) {
-        return Some(page(reader, dead));
+    if let Some(dead) = reader.message(wanted) {
+        return Some(page(reader, &dead));
     }
+    let search = reader.last()?;
     (search.wanted == Some(wanted)).then(|| Err(missing(&search, reader)))
 }
 

@@ -1,4 +1,4 @@
-//! Searches queues in the background, and rarely: a search hides the dead letters from other readers.
+//! Searches queues in the background, and rarely: on some brokers, a search hides the dead letters from other readers.
 
 use std::{
     sync::{Arc, Mutex, atomic::Ordering},
@@ -10,7 +10,7 @@ use chrono::{DateTime, Utc};
 use postrider_core::{ErrorKind, sync::lock};
 use postrider_patterns::{
     DeadLetters,
-    dead_letters::{Coverage, Fingerprint},
+    dead_letters::{Coverage, DeadMessage, Fingerprint},
 };
 use tokio::time::{Instant, timeout};
 
@@ -51,6 +51,8 @@ pub(super) struct Reader {
 #[derive(Default)]
 struct State {
     last: Option<Arc<Search>>,
+    /// A later search that has ended at the dead letter that it wanted. Its index is no list of the queue.
+    lookup: Option<Search>,
     /// The number of dead letters that the running search or repair has read, and the total.
     progress: Option<(u64, u64)>,
     is_searching: bool,
@@ -120,6 +122,15 @@ impl Reader {
         last.clone()
     }
 
+    /// Returns a whole dead letter, if a search has kept it.
+    pub(super) fn message(&self, wanted: Fingerprint) -> Option<DeadMessage> {
+        let (state, repairs) = (lock(&self.state), self.activity.repairs.load(Ordering::Relaxed));
+        let searches = state.lookup.iter().chain(state.last.as_deref());
+        searches
+            .filter(|it| it.repairs == repairs)
+            .find_map(|it| it.index.messages.get(&wanted).cloned())
+    }
+
     pub(super) fn forget(&self) {
         lock(&self.state).last = None;
     }
@@ -178,8 +189,11 @@ impl Reader {
             let _turn = reader.activity.turn.lock().await;
             let repairs = reader.activity.repairs.load(Ordering::Relaxed);
             let (mut index, start) = (Index::new(&reader.text), env.now());
-            let coverage =
-                letters.search(|dead| index.add(dead, wanted)).await.map_err(Failure::from);
+            let add = |dead: &DeadMessage| {
+                index.add(dead, wanted);
+                wanted.is_some_and(|it| index.messages.contains_key(&it))
+            };
+            let coverage = letters.search_until(add).await.map_err(Failure::from);
             let factor = if coverage.as_ref().is_ok_and(|it| !it.has_other_reader) {
                 PAUSE_FACTOR
             } else {
@@ -188,8 +202,12 @@ impl Reader {
             let pause_ends = env.now() + MIN_PAUSE.max((env.now() - start) * factor);
             let (id, at) = (env.new_id().to_string(), env.timestamp());
             let mut state = lock(&reader.state);
-            state.last =
-                Some(Arc::new(Search { id, index, coverage, at, wanted, pause_ends, repairs }));
+            let search = Search { id, index, coverage, at, wanted, pause_ends, repairs };
+            if search.coverage.as_ref().is_ok_and(|it| it.unneeded > 0) {
+                state.lookup = Some(search);
+            } else {
+                (state.last, state.lookup) = (Some(Arc::new(search)), None);
+            }
             (state.progress, state.is_searching) = (None, false);
             drop(done);
         }));
@@ -208,7 +226,7 @@ impl Reader {
         let result = change(letters).await;
         self.activity.repairs.fetch_add(1, Ordering::Relaxed);
         let mut state = lock(&self.state);
-        (state.last, state.progress) = (None, None);
+        (state.last, state.lookup, state.progress) = (None, None, None);
         Ok(result?)
     }
 

@@ -133,8 +133,9 @@ async fn identify(
             if fingerprints.contains(&dead.fingerprint()) {
                 found.insert(dead.fingerprint(), (dead.id(), dead.blocks_key()));
             }
+            fingerprints.iter().all(|it| found.contains_key(it))
         };
-        let coverage = letters.search(add).await?;
+        let coverage = letters.search_until(add).await?;
         Ok((found, coverage))
     };
     match reader.repair(app, read).await? {

@@ -22,6 +22,9 @@ tests! {
         an_edited_event_keeps_its_place_in_its_key;
     in_memory:
         reports_another_reader,
+        a_search_ends_at_its_match_only_if_the_broker_can_browse,
+        concurrent_changes_do_not_redrive_a_dead_letter_twice,
+        a_redrive_ends_when_its_dead_letters_are_purged,
         a_busy_queue_does_not_seem_empty,
         a_reader_does_not_hide_blocked_keys_from_a_starting_subscription,
         an_edited_dead_letter_stays_if_its_copy_fails,
@@ -89,6 +92,49 @@ async fn reports_another_reader(world: &World) {
         drop((reader, held));
     });
     assert_eq!(found.len(), 3);
+}
+
+async fn a_search_ends_at_its_match_only_if_the_broker_can_browse(world: &World) {
+    let transport = world.transport().await;
+    let browsing = add_dead_letters(world, &transport, 200).await;
+    let consuming = TestTransport::claiming(transport, |it| it.browsing = false);
+    let consuming = world.dead_letters(&consuming, &world.job_queue());
+    for (dead_letters, id, read, others) in [(browsing, "20", 21, 199), (consuming, "21", 199, 198)]
+    {
+        let (log, any) = (Log::default(), DeadLetterFilter::all());
+        let progress = log.clone();
+        let dead_letters = dead_letters.with_progress(move |read, _| progress.push(read));
+        let found = dead_letters.find_first(&any, id).await.unwrap().unwrap();
+        assert_eq!(log.items().last(), Some(&read));
+        let one = any.once_each(found.fingerprints);
+        let report = dead_letters.redrive(&one, RedriveOptions::default()).await.unwrap();
+        assert_eq!((report.done, report.skipped, report.coverage.read), (1, others, read));
+        assert!(report.coverage.is_complete() && ids(&all(&dead_letters).await).is_sorted());
+    }
+}
+
+async fn concurrent_changes_do_not_redrive_a_dead_letter_twice(world: &World) {
+    let transport = world.transport().await;
+    let dead_letters = add_dead_letters(world, &transport, 10).await;
+    let (any, slowly) = (DeadLetterFilter::all(), RedriveOptions::default().with_rate(1));
+    let (slow, second) = tokio::join!(dead_letters.redrive(&any, slowly), async {
+        sleep(SECOND).await;
+        dead_letters.redrive(&any, RedriveOptions::default()).await.unwrap()
+    });
+    assert_eq!((slow.unwrap().done, second.done, second.coverage.has_other_reader), (10, 0, true));
+    assert_eq!(transport.queue_info(&world.job_queue()).await.unwrap().unwrap().ready, 10);
+}
+
+async fn a_redrive_ends_when_its_dead_letters_are_purged(world: &World) {
+    let transport = world.transport().await;
+    let dead_letters = add_dead_letters(world, &transport, 10).await;
+    let (any, slowly) = (DeadLetterFilter::all(), RedriveOptions::default().with_rate(1));
+    let (report, _) = tokio::join!(dead_letters.redrive(&any, slowly), async {
+        sleep(SECOND / 2).await;
+        transport.purge(dead_letters.queue()).await.unwrap()
+    });
+    let report = report.unwrap();
+    assert!(report.done <= 3 && !report.coverage.is_complete(), "{report:?}");
 }
 
 async fn a_busy_queue_does_not_seem_empty(world: &World) {
