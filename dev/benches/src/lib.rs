@@ -14,6 +14,7 @@ pub mod process;
 pub mod rabbitmq;
 pub mod rounds;
 pub mod stores;
+pub mod virtual_host;
 
 /// Copied for each message, as a program creates a new body each time.
 pub(crate) static BODY: [u8; 256] = [b'x'; 256];

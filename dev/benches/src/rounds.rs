@@ -4,6 +4,15 @@
 
 use std::fmt;
 
+/// Returns the candidates of all rounds, with their indices. Each second round is reversed, so that none always runs first.
+pub fn in_turns<T: Copy>(rounds: u8, candidates: &[T]) -> impl Iterator<Item = (usize, T)> {
+    let count = candidates.len();
+    let order = move |round| {
+        (0..count).map(move |turn| if round % 2 == 0 { turn } else { count - 1 - turn })
+    };
+    (0..rounds).flat_map(order).map(|index| (index, candidates[index]))
+}
+
 /// A measured value.
 #[derive(Debug, Clone)]
 pub struct Metric {
@@ -159,6 +168,13 @@ impl fmt::Display for Comparison {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reverses_each_second_round() {
+        let (indices, names): (Vec<_>, String) = in_turns(3, &['a', 'b', 'c']).unzip();
+        assert_eq!(indices, [0, 1, 2, 2, 1, 0, 0, 1, 2]);
+        assert_eq!(names, "abccbaabc");
+    }
 
     #[test]
     fn prints_the_ratio_of_each_round_with_its_target() {

@@ -7,4 +7,5 @@ mod tag_benchmark {
     mod stores;
     mod streams;
     mod tasks;
+    mod two_processes;
 }

@@ -2,6 +2,7 @@
 
 mod distance;
 mod own;
+mod two_processes;
 mod workloads;
 
 use std::{env, num::NonZero, path::PathBuf, time::Duration};
@@ -11,7 +12,7 @@ use postrider_benches::{
     arguments::{name, or_all},
     postgres::{connect, describe, with_database},
     process::{machine, once, rival},
-    rounds::{Comparison, Metric},
+    rounds::{Comparison, Metric, in_turns},
 };
 use tokio::time::timeout;
 
@@ -43,6 +44,7 @@ struct Args {
     /// This program, built with an earlier release of Postrider.
     #[arg(long)]
     earlier: Option<PathBuf>,
+    /// `two-processes` has a fifth of them, rounded up.
     #[arg(long, default_value = "5")]
     rounds: NonZero<u8>,
     /// Divides the work of each round.
@@ -51,6 +53,12 @@ struct Args {
     /// Makes one measurement on an empty database, as for a profiler.
     #[arg(long, num_args = 4, value_names = ["stored|plain|sagas", "WORKLOAD", "URL", "COUNT"])]
     once: Option<Vec<String>>,
+    /// For `--once plain two-processes`: the URL of the broker. Default: the database.
+    #[arg(long, requires = "once")]
+    broker: Option<String>,
+    /// For `--once plain two-processes`: the database is behind a pooler.
+    #[arg(long, requires = "once")]
+    pooled: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -71,6 +79,8 @@ enum Workload {
     OneParent,
     /// 64 sagas at once, with four tasks
     TaskSteps,
+    /// From an idle client to an idle worker in another process, for each kind of message
+    TwoProcesses,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -83,11 +93,15 @@ enum Setting {
     Distant,
     /// One file
     Sqlite,
+    /// PostgreSQL behind a pooler, only for two-processes
+    Pgbouncer,
+    /// RabbitMQ as the broker and PostgreSQL as the store, only for two-processes
+    Rabbitmq,
 }
 
 impl Workload {
     const fn has_sagas(self) -> bool {
-        !matches!(self, Self::Bulk | Self::Singles | Self::Latency)
+        !matches!(self, Self::Bulk | Self::Singles | Self::Latency | Self::TwoProcesses)
     }
 
     const fn count(self) -> u64 {
@@ -97,14 +111,18 @@ impl Workload {
             Self::Latency | Self::OneParent => 50,
             Self::Sagas => 1_000,
             Self::OneSaga | Self::Children | Self::TaskSteps => 256,
+            Self::TwoProcesses => 20,
         }
     }
 
     fn runs_on(self, setting: Setting) -> bool {
         match setting {
             Setting::Local => true,
-            Setting::SlowCommit | Setting::Distant => !self.has_sagas() || self == Self::Sagas,
-            Setting::Sqlite => matches!(self, Self::Bulk | Self::Singles),
+            Setting::SlowCommit | Setting::Distant => {
+                matches!(self, Self::Bulk | Self::Singles | Self::Latency | Self::Sagas)
+            }
+            Setting::Sqlite => matches!(self, Self::Bulk | Self::Singles | Self::TwoProcesses),
+            Setting::Pgbouncer | Setting::Rabbitmq => self == Self::TwoProcesses,
         }
     }
 }
@@ -112,17 +130,28 @@ impl Workload {
 #[tokio::main]
 async fn main() -> Result {
     let args = Args::parse();
-    if let Some(arguments) = args.once {
-        println!("{}", own::run(&Run::parse(arguments)?).await?);
+    if let Some(arguments) = args.once.clone() {
+        let run = Run::parse(arguments)?;
+        if run.workload == two_processes::timing::WORKLOAD {
+            return two_processes::own::run(&run, &args).await;
+        }
+        println!("{}", own::run(&run).await?);
         return Ok(());
     }
     println!("{}\n{}\n", machine(), describe().await?);
+    // A failure does not discard the remaining measurements.
+    let mut failures = Vec::new();
     for &setting in or_all(&args.on) {
         for &workload in or_all(&args.workloads).iter().filter(|it| it.runs_on(setting)) {
-            println!("{}", Race { args: &args, workload, setting }.compare().await?);
+            let race = Race { args: &args, workload, setting };
+            let result = match workload {
+                Workload::TwoProcesses => two_processes::compare(&race).await,
+                _ => race.compare().await.map(|comparison| println!("{comparison}")),
+            };
+            failures.extend(result.err().map(|error| format!("{}: {error}", race.title())));
         }
     }
-    Ok(())
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("; ").into()) }
 }
 
 struct Race<'a> {
@@ -132,6 +161,10 @@ struct Race<'a> {
 }
 
 impl Race<'_> {
+    fn title(&self) -> String {
+        format!("{}, {}", name(&self.workload), name(&self.setting))
+    }
+
     async fn compare(&self) -> Result<Comparison> {
         let (own, rival) = if self.workload.has_sagas() { (2..3, DBOS) } else { (0..2, RIVER) };
         let mut contestants = OWN[own.clone()].to_vec();
@@ -146,15 +179,13 @@ impl Race<'_> {
             Workload::Latency => Metric::new("median, ms", 1),
             _ => Metric::new("per second", 0),
         };
-        let title = format!("{}, {}", name(&self.workload), name(&self.setting));
-        let mut comparison = Comparison::new(title, vec![metric], contestants.iter().copied());
+        let mut comparison =
+            Comparison::new(self.title(), vec![metric], contestants.iter().copied());
         if self.args.earlier.is_some() && !self.workload.has_sagas() {
             comparison = comparison.with_pair("plain", "earlier plain");
         }
-        for _ in 0..self.args.rounds.get() {
-            for (index, contestant) in contestants.iter().enumerate() {
-                comparison.record(index, vec![self.measure(contestant).await?]);
-            }
+        for (index, contestant) in in_turns(self.args.rounds.get(), &contestants) {
+            comparison.record(index, vec![self.measure(contestant).await?]);
         }
         Ok(comparison)
     }

@@ -51,7 +51,7 @@ pub(crate) struct Run {
     pub(crate) contestant: String,
     pub(crate) workload: String,
     pub(crate) url: String,
-    count: u64,
+    pub(crate) count: u64,
 }
 
 impl Run {

@@ -11,7 +11,7 @@ use postrider_benches::{
     arguments::{name, or_all},
     postgres::{describe, with_database},
     process::{machine, once, rival},
-    rounds::{Comparison, Metric, Target},
+    rounds::{Comparison, Metric, Target, in_turns},
 };
 use tokio::time::timeout;
 
@@ -154,10 +154,8 @@ impl Race<'_> {
         let mut comparison = Comparison::new(self.title(), metrics, contestants.iter().copied())
             .with_targets(self.workload.target())
             .with_targets([Target::at_least(EARLIER, RATE, 0.95)]);
-        for _ in 0..self.args.rounds.get() {
-            for (index, contestant) in contestants.iter().enumerate() {
-                comparison.record(index, self.measure(contestant, self.count()).await?);
-            }
+        for (index, contestant) in in_turns(self.args.rounds.get(), &contestants) {
+            comparison.record(index, self.measure(contestant, self.count()).await?);
         }
         println!("{comparison}");
         Ok(())

@@ -1,8 +1,10 @@
 //! A new virtual host and database for each measurement.
 
-use postrider::core::Env;
-use postrider_benches::postgres::{variable, with_database};
-use tokio::{process::Command, task::block_in_place};
+use postrider_benches::{
+    postgres::{variable, with_database},
+    virtual_host::with_virtual_host,
+};
+use tokio::process::Command;
 
 use crate::Result;
 
@@ -19,16 +21,12 @@ pub(crate) struct Place {
 impl Place {
     /// Creates a place, and removes it after the measurement.
     pub(crate) async fn with<T>(measure: impl AsyncFnOnce(&Self) -> Result<T>) -> Result<T> {
-        let name = format!("benchmark_{}", Env::system().new_id().simple());
-        let broker = format!("{}/{name}", variable("POSTRIDER_AMQP_URL")?);
-        // RabbitMQ permits everything to the user that creates a virtual host.
-        let host = format!("{}/api/vhosts/{name}", variable("POSTRIDER_AMQP_MANAGEMENT_URL")?);
-        block_in_place(|| ureq::put(&host).content_type("application/json").send("{}"))?;
-        let measured =
+        with_virtual_host(async |broker| {
+            let broker = broker.to_owned();
             with_database(async |url| measure(&Self { broker, database: url.to_owned() }).await)
-                .await;
-        block_in_place(|| ureq::delete(&host).call())?;
-        measured
+                .await
+        })
+        .await
     }
 
     pub(crate) fn of_parent() -> Result<Self> {

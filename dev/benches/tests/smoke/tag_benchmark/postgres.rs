@@ -40,7 +40,14 @@ fn measures_tasks_and_sagas_in_each_setting() {
         .expect("runs");
     assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
     let printed = String::from_utf8_lossy(&run.stdout);
-    for title in ["bulk, slow-commit", "latency, distant", "singles, sqlite", "task-steps, local"] {
+    for title in [
+        "bulk, slow-commit",
+        "latency, distant",
+        "singles, sqlite",
+        "task-steps, local",
+        "two-processes, local, signal",
+        "two-processes, rabbitmq, signal",
+    ] {
         assert!(printed.contains(title), "{printed}");
     }
 }

@@ -1,8 +1,10 @@
-//! Runs one workload of the benchmark `durable` with River, DBOS or apalis, and prints its figure.
+//! Runs one workload of the benchmark `durable` with River, DBOS or apalis, and prints its figures.
 
 mod on_apalis;
 mod on_dbos;
 mod on_river;
+#[path = "../../../../src/bin/durable/two_processes/timing.rs"]
+mod timing;
 #[path = "../../../../src/bin/durable/workloads.rs"]
 mod workloads;
 
@@ -39,6 +41,12 @@ async fn sqlite(url: &str) -> Result<SqlitePool> {
 async fn main() -> Result {
     let run = Run::parse(env::args().skip(1).collect())?;
     let figure = match run.contestant.split(':').collect::<Vec<_>>()[..] {
+        ["River", workers, cooldown] if run.workload == timing::WORKLOAD => {
+            return on_river::in_two_processes(&run, workers.parse()?, cooldown.parse()?).await;
+        }
+        ["DBOS", connections, poll] if run.workload == timing::WORKLOAD => {
+            return on_dbos::in_two_processes(&run, connections.parse()?, poll.parse()?).await;
+        }
         ["River", workers, cooldown] => {
             on_river::run(&run, workers.parse()?, cooldown.parse()?).await?
         }

@@ -1,8 +1,15 @@
 use std::{sync::OnceLock, time::Duration};
 
-use dbos::{Config, DBOS, Enqueue, QueueConflict, QueueOptions, StartOptions, WorkflowRef};
+use dbos::{
+    Client, ClientConfig, Config, DBOS, Enqueue, QueueConflict, QueueOptions, RunOptions,
+    StartOptions, WorkflowRef,
+};
 
-use crate::{Result, Run, workloads::STEPS};
+use crate::{
+    Result, Run,
+    timing::{REACHED, SIGNAL, WAITING, Worker, is_worker, mark, serve},
+    workloads::STEPS,
+};
 
 const QUEUE: &str = "increments";
 
@@ -28,15 +35,31 @@ async fn count((workload, mut number): (String, u64)) -> dbos::Result<u64> {
     Ok(number)
 }
 
+async fn reach(number: u64) -> dbos::Result<()> {
+    mark(REACHED, number);
+    Ok(())
+}
+
+async fn approval(number: u64) -> dbos::Result<()> {
+    mark(WAITING, number);
+    let received: Option<u64> = dbos::recv(None, Duration::from_secs(3_600)).await?;
+    let number = received.expect("a message within an hour");
+    dbos::step("reach", move || reach(number)).await
+}
+
 /// By default, DBOS polls its queues and results once a second.
-pub async fn run(run: &Run, max_connections: u32, poll_ms: u64) -> Result<f64> {
-    let poll = Duration::from_millis(poll_ms);
-    let dbos = DBOS::new(Config {
+fn instance(run: &Run, max_connections: u32, poll: Duration) -> DBOS {
+    DBOS::new(Config {
         app_version: Some("1".to_owned()),
         max_connections,
         outcome_poll_interval: Some(poll),
         ..Config::new("bench", &run.url)
-    });
+    })
+}
+
+pub async fn run(run: &Run, max_connections: u32, poll_ms: u64) -> Result<f64> {
+    let poll = Duration::from_millis(poll_ms);
+    let dbos = instance(run, max_connections, poll);
     INCREMENT.set(dbos.register_workflow("increment", increment)?).or(Err("registered twice"))?;
     let workflow = dbos.register_workflow("count", count)?;
     dbos.launch().await?;
@@ -45,4 +68,35 @@ pub async fn run(run: &Run, max_connections: u32, poll_ms: u64) -> Result<f64> {
         dbos.register_queue(QUEUE, options, QueueConflict::AlwaysUpdate).await?;
     }
     run.workflows(async |input| Ok(workflow.run((run.workload.clone(), input)).await?)).await
+}
+
+/// Sends messages to workflows that wait in `recv`.
+pub async fn in_two_processes(run: &Run, max_connections: u32, poll_ms: u64) -> Result {
+    if is_worker() {
+        let dbos = instance(run, max_connections, Duration::from_millis(poll_ms));
+        let workflow = dbos.register_workflow("approval", approval)?;
+        dbos.launch().await?;
+        // A client could only start them through a queue, whose polls would keep the worker busy.
+        let one_by_one = async {
+            for number in 0..u64::MAX {
+                let id = number.to_string();
+                workflow
+                    .run_with(number, RunOptions { workflow_id: Some(&id), ..Default::default() })
+                    .await?;
+            }
+            Ok(())
+        };
+        return tokio::select! {
+            served = serve() => served,
+            failed = one_by_one => failed,
+        };
+    }
+    let mut worker = Worker::start(run).await?;
+    let client = Client::connect(ClientConfig::new(&run.url)).await?;
+    let sample = async |worker: &mut Worker, number: u64| {
+        let id = number.to_string();
+        worker.wait_for(WAITING, number).await?;
+        worker.time(number, async || Ok(client.send(&id, &number).await?)).await
+    };
+    worker.measure(SIGNAL, sample).await
 }
