@@ -20,15 +20,16 @@ use postrider::{
     store::{InMemoryStore, ItemChange, ItemQuery},
     work_queue::TaskQuery,
 };
+use postrider_patterns::upgrade;
 use postrider_testkit::hooks::{Call, HookedStore, Hooks};
 use postrider_transport_inmemory::{Broker, InMemory};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-const SECOND: Duration = Duration::from_secs(1);
-const MINUTE: Duration = Duration::from_secs(60);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-const TASK: &str = "postrider.task";
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const MINUTE: Duration = Duration::from_secs(60);
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const TASK: &str = "postrider.task";
 
 #[derive(Debug, Default)]
 struct Rows {
@@ -46,8 +47,8 @@ impl Hooks for Rows {
 
 #[derive(Serialize, Deserialize, Task)]
 #[task("chore")]
-struct Chore {
-    fails: bool,
+pub(crate) struct Chore {
+    pub(crate) fails: bool,
 }
 
 #[derive(Serialize, Deserialize, Task)]
@@ -58,29 +59,29 @@ struct OldChore;
 #[task("rationed")]
 struct Rationed;
 
-const CHORE: Chore = Chore { fails: false };
+pub(crate) const CHORE: Chore = Chore { fails: false };
 
 #[derive(Serialize, Deserialize, Saga)]
 #[saga("nap")]
-struct Nap(u32);
+pub(crate) struct Nap(pub(crate) u32);
 
 async fn nap(saga: Saga, Nap(days): Nap) -> Result<(), HandlerError> {
     saga.sleep(days * DAY).await;
     Ok(())
 }
 
-fn stored() -> SubmitOptions {
+pub(crate) fn stored() -> SubmitOptions {
     SubmitOptions::default().stored()
 }
 
-struct Shop {
+pub(crate) struct Shop {
     rows: Arc<HookedStore<Rows>>,
-    store: Arc<dyn Store>,
-    post: Postrider,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) post: Postrider,
 }
 
 impl Shop {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let env = Env::simulated(1);
         let inner: Arc<dyn Store> = Arc::new(InMemoryStore::new(env.clone()));
         let rows = HookedStore::new(&inner, Rows::default());
@@ -90,7 +91,7 @@ impl Shop {
         Self { post: Postrider::new(&transport).with_store(&store), rows, store }
     }
 
-    fn service(&self) -> ServiceBuilder {
+    pub(crate) fn service(&self) -> ServiceBuilder {
         self.post
             .service("shop")
             .task(
@@ -103,7 +104,7 @@ impl Shop {
     }
 
     /// Copies the last item of a kind, which is faster than doing the work.
-    async fn multiply(&self, kind: &str, key: Option<&str>, copies: usize) {
+    pub(crate) async fn multiply(&self, kind: &str, key: Option<&str>, copies: usize) {
         let query = ItemQuery::new(kind, 10).with_prefix(key.unwrap_or_default());
         let item = self.store.items(&query).await.unwrap().pop().unwrap();
         let lane = self.store.lane(kind, &item.key).await.unwrap();
@@ -112,12 +113,13 @@ impl Shop {
             let key = format!("{}-{number}", item.key);
             let mut copy = ItemChange::put(kind, key, item.data.clone()).in_lane(lane.clone());
             (copy.due, copy.owner) = (item.due, item.owner);
+            copy.index_keys = upgrade::index_keys(&copy);
             changes = changes.item(copy);
         }
         self.store.commit(changes).await.unwrap();
     }
 
-    async fn rows_of(&self, work: impl Future<Output = ()>) -> usize {
+    pub(crate) async fn rows_of(&self, work: impl Future<Output = ()>) -> usize {
         let (read, written) = self.read_and_written(work).await;
         read + written
     }
@@ -131,7 +133,7 @@ impl Shop {
     }
 
     /// Returns the IDs on all pages.
-    async fn list(&self, mut query: TaskQuery) -> Vec<MessageId> {
+    pub(crate) async fn list(&self, mut query: TaskQuery) -> Vec<MessageId> {
         let mut ids = Vec::new();
         loop {
             let page = Tasks::new(&self.store).list(&query).await.unwrap();
@@ -274,22 +276,17 @@ async fn a_dropped_handler_is_noticed_behind_many_other_tasks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_purged_task_is_found_after_a_long_delay_even_if_stored_without_a_due_time() {
-    let shop @ Shop { post, store, .. } = &Shop::new();
+async fn a_purged_task_is_found_after_a_long_delay() {
+    let shop @ Shop { post, .. } = &Shop::new();
     let submit = |minutes| post.submit_with(&CHORE, stored().with_delay(minutes * MINUTE));
     let later = try_join_all((0..30).map(|_| submit(600))).await.unwrap();
-    let (own, without_due) = (submit(10).await.unwrap(), submit(10).await.unwrap());
-    let item = store.item(TASK, without_due.as_str()).await.unwrap().unwrap();
-    let undated = ItemChange::put(TASK, item.key, item.data).owned_by(item.owner.unwrap());
-    store.commit(Changes::new().item(undated)).await.unwrap();
-    sleep(MINUTE).await;
-    assert_eq!(store.item(TASK, without_due.as_str()).await.unwrap().unwrap().due, item.due);
-    sleep(9 * MINUTE + SECOND).await;
+    let own = submit(10).await.unwrap();
+    sleep(10 * MINUTE + SECOND).await;
     post.transport().purge("chore").await.unwrap();
     sleep(2 * MINUTE).await;
     let with = |status| shop.list(TaskQuery::default().with_status(status));
     let lost = with(StoredStatus::Failed).await;
-    assert!(lost.len() == 2 && lost.contains(&own) && lost.contains(&without_due), "{lost:?}");
+    assert_eq!(lost, [(*own).clone()]);
     assert_eq!(with(StoredStatus::Queued).await.len(), later.len());
 }
 
@@ -329,7 +326,7 @@ async fn lists_begin_with_the_newest_and_show_everything_once() {
         }
         assert_eq!(listed, sagas);
     }
-    let counts = Tasks::new(store).counts().await.unwrap().unwrap();
+    let counts = Tasks::new(store).counts().await.unwrap();
     let counts: BTreeSet<_> =
         counts.iter().filter(|it| it.found > 0).map(|it| (it.status.as_str(), it.found)).collect();
     assert_eq!(counts, [("done", 4), ("failed", 4), ("queued", 4)].into());
@@ -347,8 +344,9 @@ async fn a_parked_task_that_is_gone_or_unreadable_is_noticed() {
         sleep(MINUTE).await;
     }
     let [torn, gone] = store.items(&ItemQuery::new(PARKED, 3)).await.unwrap().try_into().unwrap();
-    let mut record = ItemChange::put(TASK, "torn", "\u{1}");
-    record.owner = store.item(TASK, ids[2].as_str()).await.unwrap().unwrap().owner;
+    let intact = store.item(TASK, ids[2].as_str()).await.unwrap().unwrap();
+    let keys = upgrade::index_keys(&ItemChange::put(TASK, intact.key, intact.data));
+    let record = ItemChange::put(TASK, "torn", "\u{1}").indexed_by(keys);
     let changes = [
         ItemChange::put(PARKED, &*torn.key, "\u{1}"),
         ItemChange::delete(PARKED, gone.key),

@@ -11,6 +11,7 @@ mod family;
 mod generated;
 mod history;
 mod leases;
+mod lookups;
 mod messages;
 mod mistakes;
 mod outcomes;
@@ -26,6 +27,7 @@ mod shop;
 mod tables;
 mod takeover;
 mod transfers;
+mod waits;
 
 use postrider_testkit::{Simulation, simulation::Fault};
 

@@ -96,7 +96,7 @@ pub(crate) fn backlog_up_to(
         .prepare_cached(&owned)?
         .query_map([kind], lanes::read_backlog)?
         .collect::<Result<_>>()?;
-    let read = |row: &rusqlite::Row<'_>| <(String, String)>::try_from(row);
+    let read = |row: &Row<'_>| <(String, String)>::try_from(row);
     let first_from = |tenant: &str| {
         snapshot.prepare_cached(&first_lane)?.query_row([kind, tenant], read).optional()
     };

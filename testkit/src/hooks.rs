@@ -9,8 +9,8 @@ use postrider_core::{Env, Result};
 use postrider_patterns::{
     Changes, Store,
     store::{
-        Backlog, EventQuery, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook, OutlookQuery,
-        POLL_INTERVAL, QueuedMessage, Indexed, Topics, WakeUps, StoredEvent, Tenant,
+        Backlog, EventQuery, Indexed, Item, ItemQuery, ItemSearch, Lane, OutboxQuery, Outlook,
+        OutlookQuery, POLL_INTERVAL, QueuedMessage, StoredEvent, Tenant, Topics, WakeUps,
     },
 };
 
@@ -127,7 +127,8 @@ pub trait Hooks: fmt::Debug + Send + Sync + 'static {
         store.last_disk_full()
     }
 
-    fn subscribe(&self, store: &dyn Store, topics: Topics) -> WakeUps { store.subscribe(topics)
+    fn subscribe(&self, store: &dyn Store, topics: Topics) -> WakeUps {
+        store.subscribe(topics)
     }
 
     fn clock(&self, store: &dyn Store) -> Option<DateTime<Utc>> {
@@ -271,7 +272,8 @@ impl<H: Hooks> Store for HookedStore<H> {
         self.call(Call::write("reassign", ""), self.store().reassign(from, to), |_| 0).await
     }
 
-    fn subscribe(&self, topics: Topics) -> WakeUps { self.hooks.subscribe(&*self.inner, topics)
+    fn subscribe(&self, topics: Topics) -> WakeUps {
+        self.hooks.subscribe(&*self.inner, topics)
     }
 
     fn clock(&self) -> Option<DateTime<Utc>> {

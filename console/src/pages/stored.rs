@@ -5,7 +5,6 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use postrider_core::{Error, Result};
 use postrider_patterns::{
-    Store,
     codec::ReadableBody,
     operations::{ChangeLog, ChangeRecord, explain, future_time, past_time},
     store::{MANY, is_cursor},
@@ -88,6 +87,11 @@ pub(super) fn conditions(
 /// Returns the beginning of a body, as JSON if possible.
 pub(super) fn body(content_type: Option<&str>, body: &[u8]) -> String {
     format::short_json(ReadableBody::new(content_type, body).as_str(), MAX_BODY_CHARS)
+}
+
+/// Returns the link to the sagas or the tasks with a tag.
+pub(super) fn tag_link(path: &str, tag: &str) -> String {
+    format::link(path, &[("tag", tag)])
 }
 
 /// Whether a list begins with the newest. A link with an ID as `after` keeps the order of IDs.

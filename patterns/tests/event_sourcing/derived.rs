@@ -11,10 +11,11 @@ use postrider_core::{Env, Error, ErrorKind};
 use postrider_patterns::{
     Aggregate, CallOptions, Entity, Event, HandlerError, Projection, QueryBus, QueryCache,
     Repository, RpcServer, Store, View,
+    store::{Subscribers, Topics, WakeUps},
 };
 use postrider_testkit::hooks::{Call, HookedStore, Hooks};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use super::{AccountEvent, GetBalance, cached_balance, in_memory, pay_in, sum_deposits};
 use crate::support::{Log, SECOND, record_warnings};
@@ -22,7 +23,6 @@ use crate::support::{Log, SECOND, record_warnings};
 /// The store as another process sees it: without notifications.
 #[derive(Debug, Default)]
 struct Remote {
-    silence: watch::Sender<()>,
     outage: AtomicU8,
     latency: Duration,
 }
@@ -44,8 +44,8 @@ impl Hooks for Remote {
         }
     }
 
-    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
-        self.silence.subscribe()
+    fn subscribe(&self, _: &dyn Store, topics: Topics) -> WakeUps {
+        Subscribers::default().subscribe(topics)
     }
 }
 

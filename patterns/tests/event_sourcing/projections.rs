@@ -153,7 +153,7 @@ async fn ignores_events_of_other_sets() {
 #[tokio::test(start_paused = true)]
 async fn another_process_takes_over() {
     let (store, log) = (new_store(), Log::default());
-    let stores = [(); 3].map(|()| RemoteStore::with_notifications(&store, store.subscribe()));
+    let stores = [(); 3].map(|()| RemoteStore::with_notifications(&store));
     let mut processes = Vec::new();
     for store in &stores {
         processes.push(start(&(Arc::clone(store) as Arc<dyn Store>), &log).await);

@@ -119,7 +119,7 @@ async fn new_messages_do_not_wait_for_failing_keys(world: &World) {
 async fn messages_do_not_overtake_a_slow_transaction_with_their_key(world: &World) {
     let transport = world.transport().await;
     let (mut consumer, store) = (declare(&*transport, "q").await, new_store(&transport));
-    let remote = RemoteStore::with_notifications(&store, store.subscribe());
+    let remote = RemoteStore::with_notifications(&store);
     remote.set_uncommitted(1);
     let _relay = start_relay(remote.clone(), &transport).await;
     publish(&*store, "q", "a", 1).await;
@@ -133,7 +133,7 @@ async fn messages_do_not_overtake_a_slow_transaction_with_their_key(world: &Worl
 async fn a_failover_does_not_delete_unpublished_messages(world: &World) {
     let transport = world.transport().await;
     let (mut consumer, primary) = (declare(&*transport, "q").await, new_store(&transport));
-    let remote = RemoteStore::with_notifications(&primary, primary.subscribe());
+    let remote = RemoteStore::with_notifications(&primary);
     let _relay = start_relay(remote.clone(), &transport).await;
     sleep(SECOND).await;
     remote.set_writable(false);

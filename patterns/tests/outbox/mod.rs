@@ -288,7 +288,7 @@ async fn undecodable_messages_do_not_stop_the_relay(world: &World) {
     let transport = world.transport().await;
     let mut consumer = declare(&*transport, "jobs").await;
     let store = new_store(&transport);
-    let damaged = RemoteStore::with_notifications(&store, store.subscribe());
+    let damaged = RemoteStore::with_notifications(&store);
     damaged.set_damaged(1);
     let _relay = OutboxRelay::new(&(damaged as Arc<dyn Store>)).start(&transport).await.unwrap();
     for number in 1..=2 {

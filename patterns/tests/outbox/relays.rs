@@ -79,8 +79,7 @@ async fn takes_over_when_the_active_relay_loses_its_database(world: &World) {
     let mut consumer = declare(&*transport, "q").await;
     let store = new_store(&transport);
     // The first relay would be faster if it stayed active.
-    let stores =
-        [RemoteStore::with_notifications(&store, store.subscribe()), RemoteStore::new(&store)];
+    let stores = [RemoteStore::with_notifications(&store), RemoteStore::new(&store)];
     let [first, second] = stores.clone().map(|store| OutboxRelay::new(&(store as Arc<dyn Store>)));
     let first = first.lease(LEASE).start(&transport).await.unwrap();
     publish(&*store, "q", "a", 1).await;

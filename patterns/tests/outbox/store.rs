@@ -6,8 +6,8 @@ use std::sync::{
 use bytes::Bytes;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_patterns::store::{OutboxQuery, QueuedMessage, Store};
+use postrider_patterns::store::{Subscribers, Topics, WakeUps};
 use postrider_testkit::hooks::{Call, HookedStore, Hooks};
-use tokio::sync::watch;
 
 /// A store that can be unreachable, and has transactions of different durations.
 #[derive(Debug)]
@@ -20,19 +20,20 @@ pub(crate) struct RemoteStore {
     uncommitted: AtomicU64,
     /// The ID of a message that cannot be decoded.
     damaged: AtomicU64,
-    work: watch::Receiver<()>,
+    has_wake_ups: bool,
 }
 
 impl RemoteStore {
     /// Creates a store that does not notify of commits, as if they came from another process.
     pub(crate) fn new(store: &Arc<dyn Store>) -> Arc<HookedStore<Self>> {
-        Self::with_notifications(store, watch::Sender::default().subscribe())
+        Self::with(store, false)
     }
 
-    pub(crate) fn with_notifications(
-        store: &Arc<dyn Store>,
-        work: watch::Receiver<()>,
-    ) -> Arc<HookedStore<Self>> {
+    pub(crate) fn with_notifications(store: &Arc<dyn Store>) -> Arc<HookedStore<Self>> {
+        Self::with(store, true)
+    }
+
+    fn with(store: &Arc<dyn Store>, has_wake_ups: bool) -> Arc<HookedStore<Self>> {
         HookedStore::new(
             store,
             Self {
@@ -42,7 +43,7 @@ impl RemoteStore {
                 is_reachable: AtomicBool::new(true),
                 uncommitted: AtomicU64::new(0),
                 damaged: AtomicU64::new(0),
-                work,
+                has_wake_ups,
             },
         )
     }
@@ -107,7 +108,11 @@ impl Hooks for RemoteStore {
         Ok(messages)
     }
 
-    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
-        self.work.clone()
+    fn subscribe(&self, store: &dyn Store, topics: Topics) -> WakeUps {
+        if self.has_wake_ups {
+            store.subscribe(topics)
+        } else {
+            Subscribers::default().subscribe(topics)
+        }
     }
 }

@@ -45,7 +45,7 @@ impl Hooks for Points {
         match call.method {
             _ if is_announcement(call) => Ok(()),
             "commit" => self.0(Point::BeforeCommit).await,
-            "journal" | "items" | "item" | "search" | "count_sagas" => self.0(Point::Read).await,
+            "journal" | "items" | "item" | "search" | "count_range" => self.0(Point::Read).await,
             _ => Ok(()),
         }
     }

@@ -13,3 +13,4 @@ mod rotation;
 #[path = "../support/mod.rs"]
 mod support;
 mod tasks;
+mod wake_ups;

@@ -8,7 +8,7 @@ use postrider_core::{
     Transport,
 };
 use postrider_patterns::store::{Changes, ItemChange, Store};
-use postrider_store_postgres::{PostgresStore, index_statements, migration_scripts};
+use postrider_store_postgres::{PostgresStore, migration_scripts};
 use postrider_testkit::{
     proxy::{Direction, FaultProxy},
     wait::{TIMEOUT, eventually},
@@ -149,30 +149,6 @@ async fn another_user_takes_over_from_a_frozen_worker(recipe: Recipe, site: &Sit
     assert!(matches!(returned, Ok(Some(Ok(_)))), "{recipe:?}: the frozen worker keeps its task");
 }
 
-/// The server goes on with the build of a `migrate` that was killed.
-async fn a_second_build_waits_for_a_running_one(recipe: Recipe, site: &Site) {
-    let [first, second] = recipe.owners();
-    let store = PostgresStore::connect(&site.store_url(second)).await.unwrap();
-    let (builder, writer) = (connect(&site.url(first)).await, connect(&site.url(first)).await);
-    builder.batch_execute("drop index if exists billing.items_status").await.unwrap();
-    writer.batch_execute("begin; insert into billing.items values ('k', '', 1, '')").await.unwrap();
-    let statements = index_statements(&site.store_url(first)).unwrap();
-    let second_build = async {
-        let waiting = "exists (select from pg_stat_progress_create_index where phase ^@ 'waiting')";
-        site.server.wait_until(waiting).await;
-        let end_writer = async {
-            sleep(Duration::from_secs(2)).await;
-            writer.batch_execute("commit").await.unwrap();
-        };
-        join(store.build_indexes(), end_writer).await.0
-    };
-    let results = join(builder.batch_execute(&statements[0]), second_build).await;
-    assert!(matches!(results, (Ok(()), Ok(()))), "{recipe:?}: {results:?}");
-
-    let store = PostgresStore::connect(&site.store_url(recipe.users()[0])).await.unwrap();
-    store.commit(Changes::new().item(ItemChange::put("saga", "a", ""))).await.unwrap();
-}
-
 async fn with_each_recipe(is_pooled: bool, test: impl AsyncFn(Recipe, &Site)) {
     // One after another, because starting a server blocks the thread.
     let mut sites = Vec::new();
@@ -189,11 +165,6 @@ mod tag_own_postgres {
     async fn takes_over() {
         with_each_recipe(false, another_user_takes_over_from_a_frozen_worker).await;
     }
-
-    #[tokio::test]
-    async fn builds_indexes() {
-        with_each_recipe(false, a_second_build_waits_for_a_running_one).await;
-    }
 }
 
 mod tag_pgbouncer {
@@ -202,11 +173,6 @@ mod tag_pgbouncer {
     #[tokio::test]
     async fn takes_over() {
         with_each_recipe(true, another_user_takes_over_from_a_frozen_worker).await;
-    }
-
-    #[tokio::test]
-    async fn builds_indexes() {
-        with_each_recipe(true, a_second_build_waits_for_a_running_one).await;
     }
 
     #[tokio::test]

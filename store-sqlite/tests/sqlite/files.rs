@@ -195,7 +195,7 @@ async fn failed_calls_do_not_affect_others_of_the_same_transaction() {
 async fn own_tables_and_changes_are_committed_together() {
     let (_folder, path) = file();
     let store = SqliteStore::open(&path).await.unwrap();
-    let mut work = store.subscribe();
+    let mut work = store.subscribe(postrider_patterns::store::Topics::ALL);
     let order = |id: u32| {
         move |tx: &postrider_store_sqlite::Transaction<'_>| {
             tx.execute("create table if not exists orders (id integer primary key)", [])?;
@@ -207,8 +207,7 @@ async fn own_tables_and_changes_are_committed_together() {
         }
     };
     assert_eq!(store.transaction(order(7)).await.unwrap(), 7);
-    assert!(work.has_changed().unwrap());
-    work.mark_unchanged();
+    assert!(!work.take().is_empty());
 
     let conflict = store.transaction(order(8)).await.unwrap_err();
     assert!(conflict.to_string().contains("expected Absent"), "{conflict}");
@@ -220,7 +219,7 @@ async fn own_tables_and_changes_are_committed_together() {
         )
     };
     assert_eq!(store.transaction(orders).await.unwrap(), 1);
-    assert!(!work.has_changed().unwrap());
+    assert!(work.take().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,3 +6,4 @@ mod files;
 mod groups;
 mod sharing;
 mod utf16;
+mod wake_ups;

@@ -10,10 +10,7 @@ use futures_util::FutureExt;
 use postrider_core::{Env, Transport};
 use postrider_patterns::Store;
 use postrider_transport_inmemory::{Broker, InMemory};
-use tokio::{
-    sync::{oneshot, watch},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Fault, Incident, moments::Moments, timeline::Timeline};

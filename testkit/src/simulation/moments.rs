@@ -6,10 +6,7 @@
 use std::collections::HashMap;
 
 use postrider_core::Envelope;
-use postrider_patterns::{
-    Changes, Codec,
-    store::{ItemChange, ItemSearch},
-};
+use postrider_patterns::{Changes, Codec, store::ItemChange};
 use serde::Deserialize;
 
 use super::{link::Trap, sagas::Turn};
@@ -43,14 +40,16 @@ impl Moments {
         #[derive(Deserialize)]
         struct Typed {
             r#type: String,
+            status: String,
         }
 
         let of_item = |item: &ItemChange| {
             let data = item.data.as_ref()?;
-            if item.kind == TASK && ItemSearch::status(TASK, data) == b"done" {
+            if item.kind == TASK {
                 let task =
                     Codec::decode::<Typed>(Some(Codec::MessagePack.content_type()), data).ok()?;
-                return Some(format!("the end of a task '{}'", task.r#type));
+                return (task.status == "done")
+                    .then(|| format!("the end of a task '{}'", task.r#type));
             }
             (item.kind == "idempotency_key").then(|| "the key of a message".to_owned())
         };

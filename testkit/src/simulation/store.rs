@@ -5,7 +5,11 @@ use std::{sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use postrider_core::{Error, ErrorKind, Result};
-use postrider_patterns::{Changes, Store, store::{ItemChange, Topics, WakeUps, mark_call}, upgrade};
+use postrider_patterns::{
+    Changes, Store,
+    store::{ItemChange, Topics, WakeUps, mark_call},
+    upgrade,
+};
 use tokio::time::{sleep, sleep_until};
 
 use super::{
@@ -83,9 +87,11 @@ impl StoreLink {
 
 /// With other keys than its data calls for, a task or saga would be missing from lists.
 fn check_index_keys(changes: &Changes) {
-    let is_indexed = |it: &&ItemChange| ["postrider.task", "saga", "finished_saga"].contains(&&*it.kind);
+    let is_indexed =
+        |it: &&ItemChange| ["postrider.task", "saga", "finished_saga"].contains(&&*it.kind);
     for change in changes.items.iter().filter(is_indexed) {
-        let has_keys_of = |change_like: &ItemChange| change.index_keys == upgrade::index_keys(change_like);
+        let has_keys_of =
+            |change_like: &ItemChange| change.index_keys == upgrade::index_keys(change_like);
         // A saga that is claimed by its commit may have the further keys of a released one.
         let released = || {
             let mut released = change.clone();
@@ -105,7 +111,7 @@ impl Hooks for StoreLink {
         }
         if let Some(changes) = call.changes {
             check_index_keys(changes);
-link.reach("before a commit");
+            link.reach("before a commit");
             link.reach_moment(|moments| {
                 let name = format!("before it commits {}", moments.of_record(changes)?);
                 Some(if changes.appends.is_empty() { link.with_activity(&name) } else { name })
@@ -142,7 +148,9 @@ link.reach("before a commit");
         if has_changed {
             self.lose_answer("gets no answer to a commit that is applied")?;
         }
-        if let Some(changes) = call.changes { self.wake(Topics::of(changes, link.world.env.timestamp())); }
+        if let Some(changes) = call.changes {
+            self.wake(Topics::of(changes, link.world.env.timestamp()));
+        }
         Ok(())
     }
 

@@ -11,7 +11,9 @@ use std::{
 use chrono::DateTime;
 use futures_util::future;
 use postrider_core::ErrorKind;
-use postrider_patterns::store::{Changes, EventQuery, EventRecord, Store, StoredEvent};
+use postrider_patterns::store::{
+    Changes, EventQuery, EventRecord, OutlookQuery, Store, StoredEvent,
+};
 use tokio::task::yield_now;
 use uuid::Uuid;
 
@@ -22,6 +24,9 @@ use super::{
 
 pub(super) fn tests() -> Vec<Test> {
     vec![
+        Test::new(events_are_selected_by_category_and_limited_by_bytes),
+        Test::new(an_origin_is_returned_on_request),
+        Test::new(marks_show_new_events_and_changed_items),
         Test::new(restores_all_fields_of_events),
         Test::new(events_of_a_stream_have_consecutive_versions),
         Test::new(commits_depend_on_the_versions_of_other_streams),
@@ -40,7 +45,7 @@ fn event(stream: &str, version: u64) -> EventRecord {
         type_version: 1,
         time: DateTime::UNIX_EPOCH,
         data: version.to_string().into(),
-origin: None,
+        origin: None,
     }
 }
 
@@ -181,4 +186,63 @@ async fn erased_streams_leave_no_events(database: Database) {
     assert_fails(store, Changes::new().event(event("a", 3)), ErrorKind::Conflict).await;
     commit(store, Changes::new().event(event("a", 1))).await;
     assert!(stream(store, "a").await[0].position > last, "an erased position is used again");
+}
+
+async fn events_are_selected_by_category_and_limited_by_bytes(database: Database) {
+    let store = database.open().await;
+    let streams = ["user/1", "users/1", "order/1", "user", "user/2/3", "order/2", "ä/1"];
+    for stream in streams {
+        let event = EventRecord { data: vec![7; 100].into(), ..event(stream, 1) };
+        commit(&*store, Changes::new().event(event)).await;
+    }
+    let read = async |query: EventQuery| -> Vec<_> {
+        store.events(&query).await.unwrap().into_iter().map(|it| it.record.stream).collect()
+    };
+    let query = EventQuery::all(3).in_categories(["order/", "user/", "none/"].map(String::from));
+    assert_eq!(read(query.clone()).await, ["user/1", "order/1", "user/2/3"]);
+    assert_eq!(read(query.clone().newest_first()).await, ["order/2", "user/2/3", "order/1"]);
+    let third = store.events(&query).await.unwrap()[2].position;
+    assert_eq!(read(query.clone().with_after(third)).await, ["order/2"]);
+    assert_eq!(read(EventQuery::all(3).in_categories(["ä/".to_owned()])).await, ["ä/1"]);
+    for (mut query, expected) in
+        [(query, ["user/1", "order/1"]), (EventQuery::all(9).newest_first(), ["ä/1", "order/2"])]
+    {
+        query.max_bytes = 101;
+        assert_eq!(read(query).await, expected);
+    }
+}
+
+async fn an_origin_is_returned_on_request(database: Database) {
+    let store = database.open().await;
+    let first = EventRecord { origin: Some("origin".into()), ..event("user/1", 1) };
+    let second = event("user/1", 2);
+    commit(&*store, Changes::new().event(first.clone()).event(second.clone())).await;
+    let mut query = EventQuery::stream("user/1", 9);
+    assert_eq!(store.events(&query).await.unwrap()[0].origin, None);
+    query.needs_origins = true;
+    let found = store.events(&query).await.unwrap();
+    assert_eq!(
+        found.into_iter().map(|it| it.record.origin).collect::<Vec<_>>(),
+        [first.origin, None]
+    );
+}
+
+async fn marks_show_new_events_and_changed_items(database: Database) {
+    let (store, other) = (database.open().await, database.open().await);
+    let queries = [
+        OutlookQuery::newest_event(""),
+        OutlookQuery::newest_event("user/"),
+        OutlookQuery::item("job", "a"),
+        OutlookQuery::item("job", "a\0"),
+    ];
+    let marks = async || -> Vec<_> {
+        other.outlook(&queries).await.unwrap().iter().map(|it| it.mark.unwrap()).collect()
+    };
+    assert_eq!(marks().await, [0; 4]);
+    for stream in ["user/1", "users/1"] {
+        let changes = Changes::new().event(event(stream, 1));
+        commit(&*store, changes.item(put("a", ""))).await;
+    }
+    let events = store.events(&EventQuery::all(2)).await.unwrap();
+    assert_eq!(marks().await, [events[1].position, events[0].position, 2, 0]);
 }

@@ -12,9 +12,9 @@ use std::{
 
 use futures_util::FutureExt;
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::store::{Subscribers, Topics, WakeUps, 
+use postrider_patterns::store::{
     Changes, EventQuery, Expected, InMemoryStore, Item, ItemChange, ItemQuery, OutboxMessage,
-    OutboxQuery, QueuedMessage, StoredEvent, Tenant, encode_envelope,
+    OutboxQuery, QueuedMessage, StoredEvent, Subscribers, Tenant, Topics, WakeUps, encode_envelope,
 };
 use tokio::{sync::watch, task::yield_now};
 use uuid::Uuid;

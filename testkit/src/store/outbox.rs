@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use chrono::DateTime;
 use futures_util::future;
-use postrider_patterns::store::{Topics, Changes, OutboxMessage, Store};
+use postrider_patterns::store::{Changes, OutboxMessage, Store, Topics};
 use tokio::task::yield_now;
 
 use super::{

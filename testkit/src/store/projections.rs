@@ -132,7 +132,7 @@ async fn add_events(
             type_version: 1,
             time: Env::system().timestamp(),
             data: r#"{"note":"one more"}"#.into(),
-origin: None,
+            origin: None,
         });
         let Err(error) = store.commit(events.fold(Changes::new(), Changes::event)).await else {
             break;

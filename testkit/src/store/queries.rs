@@ -12,7 +12,6 @@ pub(super) fn tests() -> Vec<Test> {
     vec![
         Test::new(restores_any_data_and_any_key),
         Test::new(items_are_selected_by_prefix_key_and_owner),
-        
         Test::new(journals_are_read_in_parts),
     ]
 }
@@ -119,14 +118,4 @@ async fn journals_are_read_in_parts(database: Database) {
         assert_eq!(store.journal("journal", from, max).await.unwrap(), expected);
     }
     assert!(journal(store, "missing").await.is_empty());
-}
-
-        let expected: Vec<_> = expected.map(|saga| saga.1).collect();
-        let found = store.items(&ItemQuery::new(*kind, 9).in_saga_group(*group)).await.unwrap();
-        // A store may ignore the group.
-        let found = found.iter().filter(|item| SagaGroup::of(&item.data) == *group);
-        assert_eq!(found.map(|item| &*item.key).collect::<Vec<_>>(), expected);
-        let counts = store.count_sagas(kind, *group).await.unwrap();
-        assert_eq!(counts.iter().map(|it| it.count).sum::<u64>(), expected.len() as u64);
-    }
 }

@@ -16,6 +16,9 @@ pub(super) struct Conditions {
     /// Name of the saga function
     #[arg(long, alias = "function")]
     name: Option<String>,
+    /// Only sagas with this tag. `list` then includes finished sagas
+    #[arg(long, allow_hyphen_values = true)]
+    pub(super) tag: Option<String>,
     /// Only sagas that stand or have failed at this step, such as shipping.ship
     #[arg(long, value_name = "NAME")]
     step: Option<String>,
@@ -36,6 +39,7 @@ impl Conditions {
         let mut query = SagaQuery::new(self.status.unwrap_or(usual), max)
             .with_prefix(self.id.unwrap_or_default());
         query.name = self.name;
+        query.tag = self.tag;
         query.step = self.step;
         query.error_code = self.code;
         query.since = self.since;

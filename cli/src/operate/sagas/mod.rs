@@ -109,7 +109,11 @@ pub(crate) async fn run(
 
 async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
     let Filter { conditions, after, newest_first, max, json } = filter;
-    let usual = if conditions.id.is_some() { SagaFilter::All } else { SagaFilter::Unfinished };
+    let usual = if conditions.id.is_some() || conditions.tag.is_some() {
+        SagaFilter::All
+    } else {
+        SagaFilter::Unfinished
+    };
     let mut query = conditions.query(usual, max).with_after(after);
     query.newest_first = newest_first;
     let page = sagas.page(&query).await?;
@@ -260,6 +264,7 @@ fn facts(info: &SagaInfo, restarted_as: Option<&str>) -> String {
         ["started".to_owned(), format!("{} UTC", info.started_at.format(TIME))],
         ["conversation".to_owned(), info.conversation_id()],
     ];
+    facts.extend(info.tag.clone().map(|tag| ["tag".to_owned(), tag]));
     facts.extend(info.ended_at.map(|at| ["ended".to_owned(), format!("{} UTC", at.format(TIME))]));
     facts.extend(info.restart_of().map(|id| ["restart of".to_owned(), id.to_owned()]));
     facts.extend(restarted_as.map(|id| ["restarted as".to_owned(), id.to_owned()]));
@@ -285,6 +290,7 @@ fn to_json(info: &SagaInfo) -> Value {
     json!({
         "id": info.id,
         "name": info.name,
+        "tag": info.tag,
         "status": info.status,
         "started_at": info.started_at,
         "ended_at": info.ended_at,

@@ -13,12 +13,15 @@ pub(super) struct Conditions {
     /// Name of the queue, with its prefix
     #[arg(long)]
     queue: Option<String>,
-    /// Only those with this text in their ID, error, headers or the first KiB of their body. A number must match completely
+    /// Only those with this text in their ID, tag, error, headers or the first KiB of their body. A number must match completely
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     containing: Option<String>,
     /// Type of the tasks
     #[arg(long = "type", value_name = "TYPE")]
     task_type: Option<String>,
+    /// Only those with this tag. That of a kept command names its entity, such as account/7
+    #[arg(long, allow_hyphen_values = true)]
+    tag: Option<String>,
     /// Only those whose latest error has this code, such as UNDECODABLE
     #[arg(long, alias = "error")]
     code: Option<String>,
@@ -47,6 +50,7 @@ impl Conditions {
         query.queue = self.queue;
         query.text = self.containing;
         query.task_type = self.task_type;
+        query.tag = self.tag;
         query.error_code = self.code;
         query.since = self.since;
         query.before = self.before;

@@ -165,7 +165,10 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
         [
             task.id.to_string(),
             task.queue.clone(),
-            short(&task.task_type),
+            match &task.tag {
+                Some(tag) => format!("{} ({})", short(&task.task_type), short(tag)),
+                None => short(&task.task_type),
+            },
             task.state().to_owned(),
             task.submitted_at.format(TIME).to_string(),
             task.next_run_at.map(|at| at.format(TIME).to_string()).unwrap_or_default(),
@@ -189,6 +192,7 @@ fn status(task: &TaskInfo) -> String {
         ("status", Some(task.state().to_owned())),
         ("queue", Some(task.queue.clone())),
         ("type", Some(task.task_type.clone())),
+        ("tag", task.tag.clone()),
         ("tenant", Some(task.tenant.to_string())),
         ("payload", payload.as_deref().map(short)),
         ("attempt", (task.attempt > 0).then(|| task.attempt.to_string())),
@@ -253,6 +257,7 @@ fn to_json(task: &TaskInfo) -> Value {
         "tenant": task.tenant,
         "queue": task.queue,
         "type": task.task_type,
+        "tag": task.tag,
         "status": task.status,
         "is_cancelling": task.is_cancelling,
         "attempt": task.attempt,

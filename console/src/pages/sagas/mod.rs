@@ -87,6 +87,7 @@ struct Search {
     status: String,
     id: String,
     name: String,
+    tag: String,
     step: String,
     code: String,
     since: String,
@@ -96,13 +97,14 @@ struct Search {
 
 impl Search {
     fn link_to(&self, path: &str, status: &str, after: &str) -> String {
-        let Self { id, name, step, code, since, before, .. } = self;
+        let Self { id, name, tag, step, code, since, before, .. } = self;
         link(
             path,
             &[
                 ("status", status),
                 ("id", id),
                 ("name", name),
+                ("tag", tag),
                 ("step", step),
                 ("code", code),
                 ("since", since),
@@ -113,7 +115,7 @@ impl Search {
     }
 
     fn has_conditions(&self) -> bool {
-        [&self.name, &self.step, &self.code, &self.since, &self.before]
+        [&self.name, &self.tag, &self.step, &self.code, &self.since, &self.before]
             .iter()
             .any(|it| !it.is_empty())
     }
@@ -123,6 +125,7 @@ impl Search {
         let mut query =
             SagaQuery::new(filter, ROWS).with_prefix(self.id.trim()).with_after(&*self.after);
         query.name = given(&self.name);
+        query.tag = given(&self.tag);
         query.step = given(&self.step);
         query.error_code = given(&self.code);
         query.since = past(app, &self.since)?;
@@ -161,7 +164,6 @@ async fn first_stuck(client: &SagaClient) -> postrider_core::Result<SagaPage> {
 }
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
-    let store = app.store()?;
     let client = app.sagas().await?;
     let query = search.query(&app);
     let filter = search.status.parse().unwrap_or(SagaFilter::All);

@@ -367,6 +367,7 @@ fn describe(query: &SagaQuery, now: DateTime<Utc>) -> Vec<(&'static str, String)
     let texts = [
         ("ID begins with the words", Some(query.prefix.as_str()).filter(|it| !it.is_empty())),
         ("Function", query.name.as_deref()),
+        ("Tag", query.tag.as_deref()),
         ("Step", query.step.as_deref()),
         ("Error code", query.error_code.as_deref()),
     ];

@@ -24,10 +24,6 @@ use crate::{
     page::{Failure, Page},
 };
 
-/// In a store without indexes, the tabs count only the first tasks. Pages bound the memory for their results.
-const COUNTED_PAGES: usize = 4;
-const COUNTED_PER_PAGE: usize = 250;
-
 pub(super) fn routes() -> Router<App> {
     Router::new()
         .route("/tasks", get(list))
@@ -82,6 +78,7 @@ struct Search {
     text: String,
     #[serde(rename = "type")]
     task_type: String,
+    tag: String,
     code: String,
     since: String,
     before: String,
@@ -96,7 +93,9 @@ impl Search {
     }
 
     fn link_to(&self, path: &str, status: &str, after: &str) -> String {
-        let Self { queue, text, task_type, code, since, before, due_before, due_after, .. } = self;
+        let Self {
+            queue, text, task_type, tag, code, since, before, due_before, due_after, ..
+        } = self;
         link(
             path,
             &[
@@ -104,6 +103,7 @@ impl Search {
                 ("queue", queue),
                 ("text", text),
                 ("type", task_type),
+                ("tag", tag),
                 ("code", code),
                 ("since", since),
                 ("before", before),
@@ -128,8 +128,10 @@ impl Search {
     }
 
     fn has_conditions(&self) -> bool {
-        let Self { queue, text, task_type, code, since, before, due_before, due_after, .. } = self;
-        [queue, text, task_type, code, since, before, due_before, due_after]
+        let Self {
+            queue, text, task_type, tag, code, since, before, due_before, due_after, ..
+        } = self;
+        [queue, text, task_type, tag, code, since, before, due_before, due_after]
             .iter()
             .any(|it| !it.is_empty())
     }
@@ -141,6 +143,7 @@ impl Search {
     fn query(&self, app: &App) -> Result<TaskQuery, Failure> {
         let mut query = TaskQuery::default().with_max(ROWS);
         query.task_type = given(&self.task_type);
+        query.tag = given(&self.tag);
         query.error_code = given(&self.code);
         query.since = past(app, &self.since)?;
         query.before = past(app, &self.before)?;
@@ -173,26 +176,8 @@ struct Counts(Vec<(StoredStatus, u64, bool)>);
 
 impl Counts {
     async fn of(tasks: &Tasks) -> postrider_core::Result<Self> {
-        if let Some(counts) = tasks.counts().await? {
-            return Ok(Self(
-                counts.iter().map(|it| (it.status, it.found, it.is_complete)).collect(),
-            ));
-        }
-        let mut statuses = Vec::new();
-        let mut query = TaskQuery::default().with_max(COUNTED_PER_PAGE);
-        for _ in 0..COUNTED_PAGES {
-            let page = tasks.list(&query).await?;
-            statuses.extend(page.tasks.iter().map(|task| task.status));
-            query.after = page.next;
-            if query.after.is_none() {
-                break;
-            }
-        }
-        let count = |status: &StoredStatus| {
-            let found = statuses.iter().filter(|it| *it == status).count() as u64;
-            (*status, found, query.after.is_none())
-        };
-        Ok(Self(StoredStatus::ALL.iter().map(count).collect()))
+        let counts = tasks.counts().await?;
+        Ok(Self(counts.iter().map(|it| (it.status, it.found, it.is_complete)).collect()))
     }
 
     fn tab(&self, status: Option<StoredStatus>, search: &Search) -> Tab {
@@ -237,7 +222,6 @@ impl List {
 }
 
 async fn list(State(app): State<App>, Query(search): Query<Search>) -> Result<Page, Failure> {
-    let store = app.store()?;
     let tasks = app.tasks().await?;
     let query = search.query(&app);
     let is_newest_first = is_newest_first(&search.after);

@@ -203,6 +203,7 @@ fn describe(query: &TaskQuery, now: DateTime<Utc>) -> Vec<(&'static str, String)
         ("Queue", query.queue.as_deref()),
         ("Text", query.text.as_deref()),
         ("Type", query.task_type.as_deref()),
+        ("Tag", query.tag.as_deref()),
         ("Error code", query.error_code.as_deref()),
     ];
     let times = [

@@ -245,10 +245,6 @@ async fn judge_origins(world: &World, log: &Log) {
         note(ORIGIN);
         world.demand(is_right, ORIGIN, || format!("{booking:?} has {origin:?}"));
     }
-    let origins = store.count_items("postrider.event_origin").await.expect("a store");
-    world.demand(origins == log.len() as u64, ERASURE, || {
-        format!("{} events have {origins} origins", log.len())
-    });
 }
 
 /// The old version has stopped, so its rows lag. An erasure must delete them anyway.

@@ -5,9 +5,12 @@ use std::{
 };
 
 use postrider_core::{Env, Error, ErrorKind, Result};
-use postrider_patterns::Store;
+use postrider_patterns::{
+    Store,
+    store::{Subscribers, Topics, WakeUps},
+};
 use postrider_testkit::hooks::{Call, HookedStore, Hooks};
-use tokio::{sync::watch, time::sleep};
+use tokio::time::sleep;
 
 use crate::support::database::Status;
 
@@ -65,7 +68,7 @@ impl Hooks for Wire {
         Ok(())
     }
 
-    fn subscribe(&self, _: &dyn Store) -> watch::Receiver<()> {
-        watch::channel(()).1
+    fn subscribe(&self, _: &dyn Store, topics: Topics) -> WakeUps {
+        Subscribers::default().subscribe(topics)
     }
 }

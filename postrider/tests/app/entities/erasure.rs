@@ -46,7 +46,7 @@ async fn an_erasure_reaches_the_rows_of_stopped_projections_and_the_origins() ->
 
     post.entities::<Account>()?.erase("ann", Changes::new()).await?;
     assert_eq!(count(&post, "view/balances.v1").await, 1);
-    assert_eq!(count(&post, "postrider.event_origin").await, 1);
+    assert_eq!(post.entities::<Account>()?.history("ann", 0, 9).await?.len(), 0);
     save(&post, "ann", 7).await;
 
     let _service = start().await?;

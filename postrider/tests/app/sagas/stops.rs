@@ -94,10 +94,11 @@ async fn a_last_event_is_committed_with_the_end_of_its_saga() {
     saga.start(&Order(0)).await.unwrap();
     sleep(SECOND).await;
     let version = async |kind| world.store.item(kind, "1").await.unwrap().map(|it| it.version);
-    let (before, mut commits) = (version("saga").await, world.store.subscribe());
+    let (before, mut commits) =
+        (version("saga").await, world.store.subscribe(postrider::store::Topics::ALL));
     while version("finished_saga").await.is_none() {
         assert_eq!(version("saga").await, before, "a cancellation could follow this commit");
-        commits.changed().await.unwrap();
+        commits.next().await;
     }
 }
 

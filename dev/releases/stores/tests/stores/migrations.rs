@@ -22,14 +22,6 @@ pub(crate) const BROKER: &[&str] = &[
 pub(crate) const SQLITE_BROKER: &[&str] =
     &["6a27b8e5914efb92a8526b1eed10426dedbca745f12b51beb92a5bb0c4526e52"];
 
-/// The names of the released indexes on PostgreSQL, and the hashes of their statements.
-const POSTGRES_INDEXES: &[(&str, &str)] = &[
-    ("items_status", "7919f1db4dd0a8fc1713d894e0cd9ab6df38b8901d5ac39a5e4030cb0a90c799"),
-    ("items_newest", "3bd99ec948c30f468682842fb01f96fc860208184ad3a3dc421d2176267be803"),
-    ("items_task_due", "7e7df9507d5e5a44fd8131b9738616dfb458516ff8ca8b7af4aedf3e11aa0d77"),
-    ("items_waiting", "37c8b6d2270f58a5f59f2268d409949725381b6cec506e93ee216952a97f7b95"),
-];
-
 fn hash(sql: &str) -> String {
     // Git may convert the line ends on Windows.
     blake3::hash(sql.replace("\r\n", "\n").as_bytes()).to_string()
@@ -52,23 +44,6 @@ fn sqlite_scripts_are_unchanged() {
 #[test]
 fn postgres_scripts_are_unchanged() {
     assert_unchanged(postgres::MIGRATIONS, POSTGRES);
-}
-
-/// They are in no script. A store looks only for their names, so it would keep the released definition.
-#[test]
-fn postgres_indexes_are_unchanged() {
-    let statements = postgres::index_statements("postgres://").unwrap();
-    let index = |sql: &String| {
-        let (name, _) = sql.split_once("if not exists ")?.1.split_once(' ')?;
-        Some((name.to_owned(), hash(sql)))
-    };
-    let actual: Vec<_> = statements.iter().filter_map(index).collect();
-    for &(name, checksum) in POSTGRES_INDEXES {
-        assert!(
-            actual.contains(&(name.to_owned(), checksum.to_owned())),
-            "never edit the released index {name}; add one. The indexes now have the checksums {actual:#?}"
-        );
-    }
 }
 
 #[test]

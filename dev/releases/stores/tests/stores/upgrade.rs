@@ -3,9 +3,15 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use postrider::{Store, core::Env, store::ItemQuery};
+use postrider::{
+    Store,
+    core::{Env, Error, ErrorKind},
+    store::{EventQuery, INDEXES, IndexKeys, Indexed, ItemChange, ItemQuery, ItemSearch, Position},
+};
 use postrider_compat_entities::Age;
 use postrider_compat_stores::{resume, resume_after_retention};
+use postrider_patterns::upgrade;
+use postrider_testkit::hooks::{Call, HookedStore, Hooks};
 
 use crate::{
     clock::When,
@@ -105,11 +111,82 @@ async fn repairs_what_no_instance_looks_for<D: Database>() {
 
     let wait = store.item("postrider.saga_mail", "task/7").await.unwrap().unwrap();
     assert!(wait.due.is_some_and(|due| due <= store.timestamp()), "{wait:?}");
-    let origins = store.items(&ItemQuery::new("postrider.event_origin", 10)).await.unwrap();
-    let versions: Vec<_> = origins.iter().map(|it| it.key.rsplit_once('/').unwrap()).collect();
-    assert_eq!(versions.len(), 2, "{versions:?}");
-    assert!(versions.iter().all(|(stream, _)| *stream == versions[0].0), "{versions:?}");
+    assert_eq!(store.count_items("postrider.event_origin").await.unwrap(), 0);
+    let mut all = EventQuery::all(usize::MAX);
+    all.needs_origins = true;
+    let events = store.events(&all).await.unwrap();
+    let with_origin: Vec<_> = events.iter().filter(|event| event.origin.is_some()).collect();
+    assert!(matches!(&with_origin[..], [a, b] if a.stream == b.stream), "{with_origin:?}");
     database.delete().await;
+}
+
+/// Lets each commit succeed, but loses its answer.
+#[derive(Debug)]
+struct Crashes;
+
+impl Hooks for Crashes {
+    async fn after(&self, call: Call<'_>, _: usize) -> postrider::Result<()> {
+        call.changes.map_or(Ok(()), |_| Err(Error::new(ErrorKind::Unknown, "commit", "killed")))
+    }
+}
+
+async fn indexes_each_fixture_despite_a_crash_after_each_batch<D: Database>() {
+    let fixtures = [
+        (WITH_STORES, "stores"),
+        (WITH_JOBS, "jobs"),
+        (WITH_CLIENT, "client"),
+        (WITH_WORKFLOWS, "workflows"),
+        (WITH_REPAIRS, "repairs"),
+        (WITH_ENTITIES, "entities"),
+    ];
+    let cases =
+        fixtures.iter().flat_map(|(versions, name)| versions.iter().map(move |it| (it, name)));
+    let counts = join_all(cases.map(async |(version, fixture)| {
+        let (database, clock) = D::released(version, fixture, When::Written).await;
+        let applied = D::MIGRATIONS.len() - database.missing_migrations().await;
+        // Without its marker, the store opens as the scripts have left it.
+        let hide = format!(
+            "update {}items set kind = 'hidden' where kind = 'postrider.upgrade'",
+            D::PREFIX
+        );
+        database
+            .execute(&format!("begin; {} {hide}; commit", D::MIGRATIONS[applied..].concat()))
+            .await;
+        let store = database.open(&clock).await;
+        database
+            .execute(&format!(
+                "update {}items set kind = 'postrider.upgrade' where kind = 'hidden'",
+                D::PREFIX
+            ))
+            .await;
+        while upgrade::run(&*HookedStore::new(&store, Crashes)).await.is_err() {}
+
+        let mut count = 0;
+        for kind in ["postrider.task", "saga", "finished_saga"] {
+            let mut expected = [const { Vec::new() }; INDEXES];
+            for item in store.items(&ItemQuery::new(kind, usize::MAX)).await.unwrap() {
+                let mut change = ItemChange::put(kind, &*item.key, item.data);
+                change.owner = item.owner;
+                let keys = upgrade::index_keys(&change);
+                assert_ne!(keys, IndexKeys::default(), "{fixture} of {version}: {}", item.key);
+                for (expected, key) in expected.iter_mut().zip(keys.all()) {
+                    expected.extend(key.map(|key| Position::new(key, &*item.key)));
+                }
+                count += 1;
+            }
+            for (index, mut expected) in expected.into_iter().enumerate() {
+                expected.sort();
+                let found =
+                    store.search(&ItemSearch::new(kind, index, b"", usize::MAX)).await.unwrap();
+                assert!(found.iter().map(Indexed::position).eq(expected), "{fixture} of {version}");
+            }
+        }
+        assert_eq!(store.count_items("postrider.saga_trace").await.unwrap(), 0);
+        drop(store);
+        database.delete().await;
+        count
+    }));
+    assert!(counts.await.into_iter().sum::<usize>() > 100);
 }
 
 async fn ignores_unknown_additions<D: Database>() {
@@ -196,4 +273,15 @@ async fn ignores_unknown_additions_in_sqlite() {
 #[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
 async fn ignores_unknown_additions_in_postgres() {
     ignores_unknown_additions::<Postgres>().await;
+}
+
+#[tokio::test]
+async fn indexes_released_tasks_and_sagas_in_sqlite() {
+    indexes_each_fixture_despite_a_crash_after_each_batch::<Sqlite>().await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
+async fn indexes_released_tasks_and_sagas_in_postgres() {
+    indexes_each_fixture_despite_a_crash_after_each_batch::<Postgres>().await;
 }
