@@ -109,9 +109,23 @@ async fn work_is_found_by_its_own_tag_or_that_of_its_saga_or_entity() {
         assert_eq!(tasks(shop, all_tasks().with_tag(tag)).await, task_count, "{tag}");
         assert_eq!(sagas(shop, all_sagas().with_tag(tag)).await.len(), saga_count, "{tag}");
     }
+    assert_eq!(tasks(shop, all_tasks().with_tag(" of the step\n")).await, 3);
     let queued = all_tasks().with_tag("7").with_status(StoredStatus::Queued);
     assert_eq!(tasks(shop, queued).await, 1);
     assert_eq!(sagas(shop, all_sagas().with_tag("7").with_name("order")).await.len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_tasks_of_a_saga_inherit_a_tag_of_any_length() {
+    let shop @ Shop { post, .. } = &Shop::new();
+    let ship = async |saga: Saga, _: Parcel| saga.task(&CHORE).await;
+    let _service = shop.service().saga_fn(ship).start().await.unwrap();
+    let tags = ["a", "b"].map(|end| "é".repeat(40_000) + end);
+    for (id, tag) in ["1", "2"].into_iter().zip(&tags) {
+        post.saga(id).run(&Parcel(tag.clone())).await.unwrap();
+    }
+    assert_eq!(tasks(shop, all_tasks().with_tag(&*tags[0])).await, 1);
+    assert_eq!(sagas(shop, all_sagas().with_tag(&*tags[1])).await, ["2"]);
 }
 
 /// Returns the rows of lists that match little, and of the repairs of one parent.
@@ -156,6 +170,7 @@ async fn rows_beside(copies: usize) -> [usize; 3] {
             (all_sagas().with_tag("7"), 2),
             (all_sagas().with_name("order"), 1),
             (all_sagas().with_name("none"), 0),
+            (all_sagas().with_prefix("parent"), 3),
             (all_sagas().with_since(since), 3),
             (all_sagas().with_before(since - DAY), 0),
             (SagaQuery::new(SagaFilter::Status(SagaStatus::Stuck), 2), 0),

@@ -228,8 +228,7 @@ end $$;
 
 -- Commits a group with one statement for each kind of change. The arrays are the columns of the changes, whose order must
 -- not matter. Returns no locks after success. Otherwise it changes nothing, and returns the result of `lock_group`, or null
--- for a conflict or a locked row.
-drop function postrider.commit_group;
+-- for a conflict or a locked row. The function with fewer parameters stays, so that an instance of 0.1 meets the triggers above.
 create function postrider.commit_group(
     awaited text, wait_ms int, locked_keys text[],
     expected_streams text[], expected_versions bigint[],

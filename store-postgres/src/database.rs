@@ -71,7 +71,6 @@ pub(crate) struct Database {
     pub(crate) refusal_timeout: Option<Duration>,
     pub(crate) id: DatabaseId,
     pub(crate) schema: Schema,
-
     permits: Semaphore,
     table_permits: [Semaphore; TABLES.len()],
     /// When it has looked for the sessions with locks. Held while it does.
@@ -120,7 +119,6 @@ impl Database {
             refusal_timeout: url.refusal_timeout,
             id: url.database,
             schema: url.schema,
-
             permits: Semaphore::new(MAX_CONNECTIONS),
             table_permits: TABLES.map(|_| Semaphore::new(MAX_CONNECTIONS_OF_TABLE)),
             lockers_sought: tokio::sync::Mutex::default(),

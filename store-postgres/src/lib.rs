@@ -151,7 +151,6 @@
 mod changes;
 mod clock;
 mod database;
-
 #[cfg(any(feature = "sqlx09", feature = "diesel-async010"))]
 mod joining;
 mod lookups;
@@ -161,7 +160,6 @@ mod outlook;
 mod plans;
 mod queries;
 mod search;
-
 mod upkeep;
 mod wake_ups;
 mod writer;
@@ -234,10 +232,8 @@ impl PostgresStore {
         if applied < MIGRATIONS.len() {
             TABLES.apply(&mut connection.client, &database.schema).await?;
         }
-
         database.read_clock(&connection).await.map_err(|failure| failure.explain("connect"))?;
         database.keep(connection);
-
         tokio::spawn(upkeep::run(Arc::downgrade(&database)));
         let channel = Channel::open(Arc::clone(&database));
         let writer = Writer::start(Arc::clone(&database), Arc::clone(&channel.announcer));

@@ -12,7 +12,6 @@ use postrider_patterns::store::{
     Store, StoredEvent, Tenant, Topics, WakeUps, mark_call,
 };
 use postrider_postgres::Value;
-
 use tokio_postgres::Row;
 use uuid::Uuid;
 

@@ -134,7 +134,10 @@ impl Listener {
             match timeout(PING_INTERVAL, connection.notification()).await {
                 Ok(Some(notification)) => self.receive(notification.payload()),
                 Ok(None) => break,
-                Err(_elapsed) => connection.ping(),
+                // A firewall can drop the traffic of a connection without closing it.
+                Err(_elapsed) => timeout(MAX_PAUSE, connection.client.batch_execute(""))
+                    .await
+                    .map_err(silent)??,
             }
         }
         Ok(())

@@ -126,7 +126,6 @@ mod outlook;
 #[cfg(test)]
 mod plans;
 mod readers;
-
 mod search;
 #[cfg(feature = "sqlx09")]
 mod sqlx09;
@@ -183,7 +182,6 @@ pub struct SqliteStore {
     readers: Readers,
     lookups: Lookups,
     last_disk_full: watch::Receiver<Option<DateTime<Utc>>>,
-
     watchdog: Watchdog,
     file: Arc<OpenFile>,
     encoding: Encoding,

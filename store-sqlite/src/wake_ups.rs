@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 /// How often the note is read where no bell can ring.
 const POLL: Duration = Duration::from_millis(40);
-/// A user's transaction is checked again after a quarter of its age. The polls find its changes after the maximum.
+/// A user's transaction is checked again after a quarter of its age, or sooner. The polls find its changes after the maximum.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_AGE: Duration = Duration::from_secs(10);
 
@@ -158,7 +158,10 @@ impl Exchange {
     fn next_look(&self, is_listening: bool) -> Duration {
         let is_armed = self.listener.as_ref().is_some_and(Listener::is_armed);
         let poll = if is_listening && !is_armed { POLL } else { MAX_AGE };
-        let joined = self.joined.as_ref().map(|it| (it.since.elapsed() / 4).max(MIN_PAUSE));
+        let joined = self
+            .joined
+            .as_ref()
+            .map(|it| (it.since.elapsed() / 4).clamp(MIN_PAUSE, Pace::WAKE_UPS));
         joined.map_or(poll, |pause| pause.min(poll))
     }
 

@@ -13,7 +13,6 @@ use postrider_patterns::{
         OutlookQuery, POLL_INTERVAL, QueuedMessage, StoredEvent, Tenant, Topics, WakeUps,
     },
 };
-
 use uuid::Uuid;
 
 /// An operation of a store.

@@ -28,7 +28,6 @@ pub(crate) struct Arguments {
 enum Database {
     Sqlite,
     Postgres,
-
     PostgresBroker,
     SqliteBroker,
 }
@@ -42,7 +41,6 @@ pub(crate) async fn run(Arguments { store, broker, print }: Arguments) -> Result
         Some(Database::Postgres) => {
             postgres::migration_scripts(store.postgres_url().unwrap_or("postgres://"))?
         }
-
         Some(Database::PostgresBroker) => transport_postgres::migration_scripts(
             broker.postgres_url().as_deref().unwrap_or("postgres://"),
         )?,

@@ -54,6 +54,13 @@ pub(crate) fn json(value: &impl Serialize) -> Result<String> {
     Ok(escape_json(&serde_json::to_string_pretty(value)?) + "\n")
 }
 
+/// Names the cursor of a list with the newest first beside its JSON, where no ID can stand for it.
+pub(crate) fn suggest_next_page(cursor: Option<&str>) {
+    if let Some(cursor) = cursor {
+        eprintln!("For more, add: --after {cursor}");
+    }
+}
+
 pub(crate) fn json_line(value: &impl Serialize) -> Result<String> {
     Ok(escape_json(&serde_json::to_string(value)?) + "\n")
 }

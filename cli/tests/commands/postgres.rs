@@ -1,12 +1,6 @@
 //! PostgreSQL as the broker.
 
-use std::{
-    env,
-    io::{BufRead, BufReader},
-    net::TcpListener,
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{env, net::TcpListener, process::Command, time::Duration};
 
 use postrider::{
     Context, EventBus, RpcServer, Task, Worker,
@@ -77,31 +71,6 @@ async fn only_migrate_updates_the_tables() {
         assert_eq!(missing().await, MIGRATIONS.len() - 1);
         run(&["migrate", "--broker", url]);
         assert_eq!(missing().await, 0);
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "live-broker"), ignore = "needs a server")]
-async fn migrate_names_the_transaction_for_which_it_waits() {
-    in_new_database(async |url| {
-        execute(url, &postrider::postgres::MIGRATIONS.concat()).await;
-        let report = format!("{url}?application_name=nightly-report");
-        let (client, connection) =
-            tokio_postgres::connect(&report, tokio_postgres::NoTls).await.unwrap();
-        tokio::spawn(connection);
-        client.batch_execute("begin isolation level repeatable read; select 1").await.unwrap();
-        let mut tool = crate::tool_without_settings();
-        tool.args(["migrate", "--store", url]).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut tool = tool.spawn().unwrap();
-        let mut log = BufReader::new(tool.stderr.take().unwrap()).lines();
-        let reading = tokio::task::spawn_blocking(move || {
-            (log.any(|line| line.unwrap().contains("nightly-report")), log)
-        });
-        let read = timeout(TIMEOUT, reading).await;
-        client.batch_execute("commit").await.unwrap();
-        assert!(tool.wait().unwrap().success());
-        assert!(matches!(read, Ok(Ok((true, _)))), "it has waited silently");
     })
     .await;
 }

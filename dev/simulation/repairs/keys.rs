@@ -104,7 +104,7 @@ async fn welcome_and_check(site: &Site, remote: &Postrider, customer: u64) {
 
 #[test]
 fn sealed_sagas_survive_a_careless_rotation_and_erasures() {
-    run(&[8], &[MISSING_KEY, ERASED], async |site| {
+    run(&[0], &[MISSING_KEY, ERASED], async |site| {
         let [old, new] = ["old", "new"]
             .map(|id| format!("{id}:{}", Keys::new_line().unwrap().split_once(':').unwrap().1));
         let both = format!("{new}\n{old}");

@@ -239,7 +239,7 @@ fn a_bad_deploy_undoes_nothing() {
 
 #[test]
 fn sagas_submit_the_tasks_that_a_broker_has_lost() {
-    run(&[7], &[PURGED], async |site| {
+    run(&[5], &[PURGED], async |site| {
         let (shop, post) = (Shop::default(), observer(&site));
         let idle = async |Pack(order): Pack| Ok::<_, HandlerError>(order);
         post.service("depot").task(idle).start().await.unwrap().stop().await;

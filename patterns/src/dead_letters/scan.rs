@@ -180,8 +180,11 @@ impl DeadLetters {
             let count = self.full_count().await?;
             let is_late = self.now() >= deadline;
             let unread = match count {
-                // A reader stops its consumer before it releases its dead letters, so the count rises for a while.
-                Some(count) if is_late || earlier == Some(count) => count,
+                // A reader stops its consumer before it releases its dead letters, so the count rises for a while. A broker that
+                // can browse counts those as held.
+                Some(count) if is_late || self.browser().is_some() || earlier == Some(count) => {
+                    count
+                }
                 None if is_late => self.count().await?,
                 _ => {
                     earlier = count;

@@ -19,6 +19,7 @@ mod key_hash;
 mod naming;
 pub(crate) mod parked;
 mod route;
+mod tag;
 mod time;
 
 use chrono::{DateTime, Utc};
@@ -33,6 +34,7 @@ pub(crate) use self::{
     id::{derived_id, random_id},
     key_hash::key_slot,
     naming::check_name_part,
+    tag::{normal_tag, selects_tag},
     time::{format_time, time_text, write_some_time, write_time},
 };
 pub use self::{

@@ -55,7 +55,6 @@ mod outbox_backlog;
 mod outlook;
 mod pages;
 mod restore;
-
 mod stall;
 pub(crate) mod step_saves;
 mod stranded;
@@ -72,7 +71,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result, recording::DatabaseId};
-
 use uuid::Uuid;
 
 // For the test that breaks each kind.

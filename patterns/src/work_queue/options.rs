@@ -295,7 +295,7 @@ impl SubmitOptions {
     /// Sets a tag, such as a customer or an order number, by which [`TaskQuery::with_tag`](super::TaskQuery::with_tag), the command
     /// line and the console find the task. The task is then [stored](Self::stored).
     ///
-    /// A task has one tag, which never changes. It is readable in the store and in the message, so it should not be personal data.
+    /// A task has one tag. Spaces around it do not count. It is readable in the store and in the message, so it should not be personal data.
     #[must_use]
     pub fn with_tag(mut self, tag: impl std::fmt::Display) -> Self {
         self.tag = Some(tag.to_string());

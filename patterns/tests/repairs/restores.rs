@@ -25,6 +25,7 @@ async fn back_up(store: &dyn Store) -> Arc<dyn Store> {
             let mut copy = ItemChange::put(kind, &*item.key, item.data)
                 .in_lane(store.lane(kind, &item.key).await.unwrap());
             (copy.due, copy.owner) = (item.due, item.owner);
+            copy.index_keys = postrider_patterns::upgrade::index_keys(&copy);
             changes = changes.item(copy);
         }
     }

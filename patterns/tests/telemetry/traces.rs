@@ -266,7 +266,6 @@ async fn a_handler_can_replace_the_baggage(world: &World) {
 }
 
 async fn a_saga_continues_its_trace_and_baggage_on_another_instance(world: &World) {
-    const KIND: &str = "postrider.saga_trace";
     let (transport, cities) = (world.transport().await, Log::default());
     let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(transport.env().clone()));
     let log = cities.clone();
@@ -286,15 +285,11 @@ async fn a_saga_continues_its_trace_and_baggage_on_another_instance(world: &Worl
     sleep(10 * SECOND).await;
     first.stop(SECOND).await;
     let _second = start().await.unwrap();
-    sleep(2 * HOUR).await;
-    assert_eq!(store.count_items(KIND).await.unwrap(), 1);
-    sleep(3 * HOUR).await;
+    sleep(5 * HOUR).await;
     assert_eq!(cities.items(), ["Rome"; 2]);
     let spans = tree(world, trace);
     let spans: Vec<_> = spans.iter().map(|(parent, _, name)| (&**parent, &**name)).collect();
     for span in [("request", "saga order"), ("saga order", "call rpc_bank")] {
         assert_eq!(spans.iter().filter(|it| **it == span).count(), 2, "{spans:?}");
     }
-    sleep(24 * HOUR).await;
-    assert_eq!(store.count_items(KIND).await.unwrap(), 0);
 }

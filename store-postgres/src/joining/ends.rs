@@ -14,7 +14,7 @@ use crate::{database::Database, wake_ups::Announcer};
 /// The polls find the changes of further transactions, and of those that stay open for longer.
 const MAX_OPEN: usize = 1_024;
 const MAX_AGE: Duration = Duration::from_secs(10);
-/// A transaction is checked again after a quarter of its age.
+/// A transaction is checked again after a quarter of its age, and at least at the pace of wake-ups.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 /// The time between two checks under a steady load.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -50,7 +50,9 @@ async fn run(database: Arc<Database>, announcer: Arc<Announcer>, mut joined: mps
     let mut open = Vec::<Open>::new();
     let mut pace = Pace::default();
     loop {
-        let pause = open.last().map_or(Duration::MAX, |last| last.since.elapsed() / 4);
+        let pause = open
+            .last()
+            .map_or(Duration::MAX, |last| (last.since.elapsed() / 4).min(Pace::WAKE_UPS));
         match timeout(pause.max(MIN_PAUSE), joined.recv_many(&mut open, MAX_OPEN)).await {
             Ok(0) => return,
             // The commit of a new one is usually on its way.

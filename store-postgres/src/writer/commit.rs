@@ -26,7 +26,6 @@ pub(crate) struct Commit {
     pub(super) changes: Changes,
     /// The encoded envelope of each message.
     pub(super) envelopes: Vec<Vec<u8>>,
-
     /// The approximate size.
     pub(super) bytes: usize,
     keys: OnceLock<Vec<u64>>,

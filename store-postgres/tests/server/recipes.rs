@@ -2,25 +2,20 @@
 
 use std::{net::Ipv4Addr, time::Duration};
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join_all;
 use postrider_core::{
     Address, ConsumerOptions, Envelope, ErrorKind, Message, PublisherOptions, Queue, Topology,
     Transport,
 };
-use postrider_patterns::store::{Changes, ItemChange, Store};
 use postrider_store_postgres::{PostgresStore, migration_scripts};
 use postrider_testkit::{
     proxy::{Direction, FaultProxy},
     wait::{TIMEOUT, eventually},
 };
 use postrider_transport_postgres::{Options, Postgres};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::{
-    own_pooler::OwnPooler,
-    own_server::OwnServer,
-    support::{connect, execute},
-};
+use crate::{own_pooler::OwnPooler, own_server::OwnServer, support::execute};
 
 const CREDENTIALS: &str = include_str!("../../../docs/credentials.md");
 const STORES: &str = include_str!("../../../docs/stores.md");
@@ -49,11 +44,6 @@ impl Recipe {
             Self::Vault => ["v-shop-A", "v-shop-B"],
             Self::Grants => ["shop", "shop"],
         }
-    }
-
-    /// The users that may change the tables.
-    fn owners(self) -> [&'static str; 2] {
-        if self == Self::Grants { ["admin", "admin"] } else { self.users() }
     }
 
     /// Returns the SQL of the manual. That of [`Self::Grants`] needs the tables.

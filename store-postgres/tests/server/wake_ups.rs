@@ -5,6 +5,7 @@ use std::time::Duration;
 use postrider_core::{Address, Envelope, Message};
 use postrider_patterns::store::{Changes, Store, Topics, WakeUps};
 use postrider_store_postgres::PostgresStore;
+use postrider_testkit::proxy::{Direction, FaultProxy};
 use tokio::time::timeout;
 
 use crate::support::{TestDatabase, execute};
@@ -43,6 +44,21 @@ async fn a_commit_wakes_the_stores_of_its_schema_also_after_a_lost_connection() 
 
     sender.commit(message()).await.unwrap();
     assert_eq!(next(&mut woken).await, Topics::work("outbox"));
+    database.delete().await;
+}
+
+#[tokio::test]
+async fn a_store_listens_again_if_its_connection_has_become_silent() {
+    let database = TestDatabase::create().await;
+    let server = database.url.split(['@', '/']).nth(3).unwrap();
+    let proxy = FaultProxy::start(server.parse().unwrap()).await.unwrap();
+    let url = database.url.replace(server, &proxy.address().to_string());
+    let store = PostgresStore::connect(&url).await.unwrap();
+    let mut woken = listening(&store).await;
+    proxy.stall(Direction::ToClient);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    proxy.heal();
+    assert_eq!(next(&mut woken).await, Topics::ALL);
     database.delete().await;
 }
 

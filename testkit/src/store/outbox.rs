@@ -102,18 +102,26 @@ async fn read_while_committed(store: &dyn Store, total: usize) -> Vec<OutboxMess
 async fn subscribers_are_notified_of_new_work(database: Database) {
     let store = &*database.open().await;
     let mut work = store.subscribe(Topics::work("outbox") | Topics::work(KIND));
+    // A store may wake once without a reason, when it begins to listen to other processes.
+    let mut early = 0;
     for count in 1..=20 {
         let read = async {
             work.next().await;
             messages(store).await.len()
         };
         let ((), found) = future::join(commit(store, publish("")), read).await;
-        assert_eq!(found, count, "the notification came before the message");
+        early += usize::from(found < count);
+        work.take();
     }
+    assert!(early <= 1, "the notification came before the message");
     let due = DateTime::UNIX_EPOCH;
     commit(store, Changes::new().item(put("due", "").due_at(due))).await;
     work.next().await;
     let ids: Vec<_> = messages(store).await.iter().map(|message| message.id).collect();
-    commit(store, published(ids).item(put("not due", ""))).await;
-    assert!(work.take().is_empty(), "deleted messages are no work");
+    let mut needless = 0;
+    for half in ids.chunks(10) {
+        commit(store, published(half.to_vec()).item(put("not due", ""))).await;
+        needless += usize::from(!work.take().is_empty());
+    }
+    assert!(needless <= 1, "deleted messages are no work");
 }

@@ -118,6 +118,7 @@ async fn list(sagas: &SagaClient, filter: Filter) -> Result<String> {
     query.newest_first = newest_first;
     let page = sagas.page(&query).await?;
     if json {
+        output::suggest_next_page(page.next.as_deref().filter(|_| newest_first));
         return output::json(&page.sagas.iter().map(to_json).collect::<Vec<_>>());
     }
     let row = |info: &SagaInfo| {

@@ -158,6 +158,9 @@ async fn list(tasks: &Tasks, filter: Filter, json: bool) -> Result<String> {
         }
     }
     if json {
+        output::suggest_next_page(
+            query.after.as_ref().filter(|_| newest_first).map(MessageId::as_str),
+        );
         return output::json(&found.iter().map(to_json).collect::<Vec<_>>());
     }
     let row = |task: &TaskInfo| {

@@ -207,7 +207,6 @@ impl SagaClient {
             return Err(refused(saga_id, "the saga has no unread signals that are a problem"));
         }
         // It conflicts if another signal has arrived, which the operator has not seen.
-
         let changes = Changes::new().item(ItemChange { due: item.due, ..unchanged });
         self.store.commit(changes.item(ItemChange::delete(FAILING_SAGA, saga_id))).await
     }

@@ -7,6 +7,7 @@ use postrider_core::Result;
 
 use super::{SagaFilter, SagaQuery};
 use crate::{
+    message::normal_tag,
     saga::format::{
         FINISHED, SagaInfo, SagaStatus, UNFINISHED,
         indexes::{BY_NAME, BY_STATUS, BY_TAG, BY_TIME},
@@ -20,11 +21,23 @@ pub(super) async fn finder(store: &dyn Store, query: &SagaQuery) -> Result<Finde
     }
     let mut finder = Finder::newest_first(&query.after, query.max)?;
     let mut entries = Vec::new();
-    visit_unindexed(store, query, |info, item| {
+    let mut add = |info: SagaInfo, kind: &str, item| {
         let place = (info.listed_at().timestamp_millis(), info.id);
-        entries.push(Entry { place, kind: UNFINISHED.to_owned(), item });
-    })
-    .await?;
+        entries.push(Entry { place, kind: kind.to_owned(), item });
+    };
+    let kinds = [UNFINISHED, FINISHED];
+    if !query.prefix.is_empty() && has_few_with_prefix(store, &kinds, &query.prefix).await? {
+        for kind in kinds {
+            let with_prefix = ItemQuery::new(kind, 0).with_prefix(&*query.prefix);
+            visit_items(store, with_prefix, |item| {
+                add(SagaInfo::describe(&item, kind == FINISHED), kind, item)
+            })
+            .await?;
+        }
+        finder.add_entries(entries);
+        return Ok(finder);
+    }
+    visit_unindexed(store, query, |info, item| add(info, UNFINISHED, item)).await?;
     finder.add_entries(entries);
     by_time(query).iter().for_each(|range| finder.add_range(range));
     Ok(finder)
@@ -44,7 +57,7 @@ fn statuses(query: &SagaQuery) -> Vec<SagaStatus> {
 /// Returns the smallest ranges that are sorted by time, and have all selected sagas but the [unindexed](visit_unindexed) ones.
 fn by_time(query: &SagaQuery) -> Vec<Range> {
     let (index, group) = match (&query.tag, &query.name) {
-        (Some(tag), _) => (BY_TAG, IndexKey::new().name(tag)),
+        (Some(tag), _) => (BY_TAG, IndexKey::new().name(&normal_tag(tag))),
         (None, Some(name)) => (BY_NAME, IndexKey::new().name(name)),
         (None, None) => (BY_TIME, IndexKey::new()),
     };

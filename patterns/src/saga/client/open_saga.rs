@@ -50,7 +50,6 @@ impl OpenSaga {
         let Self { info, item, .. } = self;
         ItemChange {
             due: if self.wakes() { Some(DateTime::UNIX_EPOCH) } else { item.due },
-
             expected: Expected::Version(item.version),
             lane: self.has_new_lane.then(|| self.lane.clone()),
             ..info.put(UNFINISHED, item.owner)

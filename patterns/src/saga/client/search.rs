@@ -8,7 +8,7 @@ use postrider_core::{Error, ErrorKind, Result};
 
 use super::{SagaClient, list_plan};
 use crate::{
-    message::abbreviates,
+    message::{abbreviates, selects_tag},
     saga::format::{
         FINISHED, FailedAttempts, FailureRecord, JournalEntry, PAGE, SagaInfo, SagaStatus,
         read_attempts,
@@ -117,7 +117,7 @@ pub struct SagaQuery {
     ///
     /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
     /// A saga that ends between two pages can be missed.
-    /// With a [`prefix`](Self::prefix), a page can read all sagas.
+    /// With a [`prefix`](Self::prefix) of more than 5,000 sagas, a page can read all others too.
     pub newest_first: bool,
     /// The maximum number of sagas.
     pub max: usize,
@@ -224,7 +224,7 @@ impl SagaQuery {
         let rest = info.id.strip_prefix(&self.prefix);
         rest.is_some_and(|rest| !(self.has_whole_words && splits_word(rest)))
             && self.selects_name(&info.name)
-            && (self.tag.is_none() || self.tag == info.tag)
+            && selects_tag(self.tag.as_deref(), info.tag.as_deref())
             && self.filter.admits(info)
             && self.since.is_none_or(|since| info.listed_at() >= since)
             && self.before.is_none_or(|before| info.listed_at() < before)

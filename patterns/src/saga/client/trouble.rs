@@ -102,7 +102,6 @@ impl SagaClient {
         )?;
         let survey = Survey { store, lanes: None, counting: Counting::UpToMany };
         let (failing, _) = survey.failing(CONFIRMED_MARKS).await?;
-
         Ok(SagaCounts { running, compensating, stuck, completed, compensated, failing })
     }
 

@@ -107,7 +107,6 @@ impl Engine {
         if self.is_state_changed() {
             changes = self.with_state(changes, terms);
         }
-
         if failures.has_changes(info.status, self.progress()) {
             changes = changes.and(failures.changes(info, self.progress(), terms));
         }

@@ -8,7 +8,10 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::info::SagaInfo;
-use crate::{consumer::Context, message::headers};
+use crate::{
+    consumer::Context,
+    message::{headers, normal_tag},
+};
 
 /// What a saga takes over from the code that starts it. Children and later runs keep it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -62,8 +65,10 @@ impl SagaInfo {
             .with_type(self.name.clone())
             .with_correlation_id(self.conversation_id())
             .with_header(headers::SAGA_ID, self.id.clone());
-        let message =
-            self.tag.iter().fold(message, |it, tag| it.with_header(headers::TAG, tag.clone()));
+        let message = self
+            .tag
+            .iter()
+            .fold(message, |it, tag| it.with_header(headers::TAG, normal_tag(tag).into_owned()));
         let envelope = Arc::new(Envelope::new(Address::queue("sagas"), message));
         Context::new(
             envelope,

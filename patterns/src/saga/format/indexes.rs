@@ -17,7 +17,10 @@ use super::{
     info::{SagaInfo, SagaStatus},
     storage::{FINISHED, UNFINISHED},
 };
-use crate::store::{IndexKey, IndexKeys, ItemChange, Range};
+use crate::{
+    message::normal_tag,
+    store::{IndexKey, IndexKeys, ItemChange, Range},
+};
 
 pub(crate) const BY_STATUS: usize = 0;
 pub(crate) const BY_TIME: usize = 1;
@@ -89,7 +92,7 @@ impl SagaInfo {
             keys = keys.with(BY_NAME, timed(IndexKey::new().name(&self.name)));
         }
         if let Some(tag) = &self.tag {
-            keys = keys.with(BY_TAG, timed(IndexKey::new().name(tag)));
+            keys = keys.with(BY_TAG, timed(IndexKey::new().name(&normal_tag(tag))));
         }
         let leads_to_others =
             |parent: &&str| !self.status.is_final() || !is_derived(&self.id, parent);

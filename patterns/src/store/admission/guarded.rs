@@ -6,7 +6,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result, Transport, recording::DatabaseId};
-
 use uuid::Uuid;
 
 use super::{Applicant, Use};

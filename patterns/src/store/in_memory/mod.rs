@@ -14,7 +14,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use postrider_core::{Env, Result};
-
 use uuid::Uuid;
 
 use self::{items::Items, outbox::Outbox};

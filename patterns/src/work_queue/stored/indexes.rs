@@ -11,7 +11,10 @@
 //! | [`BY_QUEUE`] | queue, tenant, the end of a long wait or 0 | unfinished, while the search for lost tasks watches them |
 
 use super::{StoredStatus, record::Record};
-use crate::store::{IndexKey, IndexKeys, Range, Tenant, kinds::TASK};
+use crate::{
+    message::normal_tag,
+    store::{IndexKey, IndexKeys, Range, Tenant, kinds::TASK},
+};
 
 pub(super) const BY_STATE: usize = 0;
 pub(super) const BY_TIME: usize = 1;
@@ -90,7 +93,7 @@ impl Record {
             keys = keys.with(BY_STATE, [state as u8]);
         }
         if let Some(tag) = &self.tag {
-            keys = keys.with(BY_TAG, timed(IndexKey::new().name(tag)));
+            keys = keys.with(BY_TAG, timed(IndexKey::new().name(&normal_tag(tag))));
         }
         if self.is_watched() {
             let end = self.waits_until().map_or(0, |end| end.timestamp_millis());

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     codec::{Codec, Limits, ReadableBody, search},
     error::{HandlerError, codes},
-    message::MessageId,
+    message::{MessageId, selects_tag},
     store::Tenant,
     work_queue::{TaskError, TaskProgress},
 };
@@ -346,7 +346,7 @@ impl TaskQuery {
         self.queue.as_ref().is_none_or(|it| *it == task.queue)
             && self.status.is_none_or(|it| it == task.status)
             && self.task_type.as_ref().is_none_or(|it| *it == task.task_type)
-            && (self.tag.is_none() || self.tag == task.tag)
+            && selects_tag(self.tag.as_deref(), task.tag.as_deref())
             && self
                 .error_code
                 .as_ref()

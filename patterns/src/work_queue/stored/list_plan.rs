@@ -8,7 +8,10 @@ use super::{
     StoredStatus, TaskQuery,
     indexes::{BY_QUEUE, BY_STATE, BY_TAG, BY_TIME, BY_TYPE, State},
 };
-use crate::store::{Finder, IndexKey, MAX_SORTED, PART, Range, Store, kinds::TASK};
+use crate::{
+    message::normal_tag,
+    store::{Finder, IndexKey, MAX_SORTED, PART, Range, Store, kinds::TASK},
+};
 
 /// With more pairs of a type and a queue in the store, or more that a query selects, filtering is faster than their searches.
 const MAX_GROUPS: usize = 200;
@@ -47,7 +50,7 @@ async fn by_time(store: &dyn Store, query: &TaskQuery) -> Result<Vec<(State, Ran
     let mut ranges = Vec::new();
     for state in states(query) {
         let of_state = match (&query.tag, &groups) {
-            (Some(tag), _) => vec![state.range(BY_TAG, IndexKey::new().name(tag))],
+            (Some(tag), _) => vec![state.range(BY_TAG, IndexKey::new().name(&normal_tag(tag)))],
             (None, Some(groups)) if !state.is_brief() => {
                 groups.iter().map(|group| state.range(BY_TYPE, group.clone())).collect()
             }

@@ -80,7 +80,6 @@ const ALARM_MARGIN: Duration = Duration::from_millis(20);
 pub struct Tasks {
     records: Records,
     tenant: Option<Tenant>,
-
     broker: Option<Arc<Broker>>,
 }
 
@@ -196,7 +195,6 @@ impl Tasks {
                     Awaited::new(&*broker.transport, record.queue.clone(), id.as_str())
                 })
             });
-
             let may_be_redriven =
                 std::mem::take(&mut is_first) && record.status == StoredStatus::Failed;
             if may_be_redriven {

@@ -25,6 +25,7 @@ tests! {
         a_search_ends_at_its_match_only_if_the_broker_can_browse,
         concurrent_changes_do_not_redrive_a_dead_letter_twice,
         a_redrive_ends_when_its_dead_letters_are_purged,
+        a_search_does_not_wait_for_a_redrive,
         a_busy_queue_does_not_seem_empty,
         a_reader_does_not_hide_blocked_keys_from_a_starting_subscription,
         an_edited_dead_letter_stays_if_its_copy_fails,
@@ -54,6 +55,19 @@ async fn whole_queue_operations_pass_the_window_and_keep_the_order(world: &World
     let late = DeadLetterFilter::all().matching(|dead| id(dead.message()) >= 17);
     assert_eq!(dead_letters.discard(&late).await.unwrap().done, 2);
     assert_eq!(ids(&all(&dead_letters).await), (0..17).collect::<Vec<_>>());
+}
+
+async fn a_search_does_not_wait_for_a_redrive(world: &World) {
+    let transport = world.transport().await;
+    let dead_letters = add_dead_letters(world, &transport, 100).await;
+    let (any, paced) = (DeadLetterFilter::all(), RedriveOptions::default().with_rate(20));
+    let searching = async {
+        sleep(SECOND).await;
+        tokio::time::timeout(SECOND, all(&dead_letters)).await.unwrap()
+    };
+    let (report, found) = tokio::join!(dead_letters.redrive(&any, paced), searching);
+    assert_eq!(report.unwrap().done, 100);
+    assert!((70..=90).contains(&found.len()), "{}", found.len());
 }
 
 async fn ids_are_derived_and_abbreviated(world: &World) {

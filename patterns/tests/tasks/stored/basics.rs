@@ -257,9 +257,12 @@ async fn thousands_of_waiters_share_their_reads(world: &World) {
     let tasks = Tasks::new(&store);
     let results = join_all(ids.iter().map(|id| tasks.result::<u32>(id)));
     let starting = async {
+        // Each reads its task once. A durable store joins such reads.
+        sleep(SECOND).await;
+        assert!(operations().0 <= 2_000);
         sleep(3 * SECOND).await;
         let (reads, _) = operations();
-        assert!(reads < 400, "{reads} reads");
+        assert!(reads < 40, "{reads} reads");
         setup.start_doubling().await
     };
     let (results, _running) = tokio::join!(in_time(results), starting);

@@ -37,7 +37,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         });
         self.parts.saga_names.push(H::Message::NAME.to_owned());
         self.sagas(|sagas| {
-            sagas.on(H::Message::NAME, move |saga: Saga, input| {
+            sagas.function(move |saga: Saga, input: H::Message| {
                 saga.set_extension(Arc::clone(&surroundings) as _);
                 bound.call(input, InSaga::new(saga)).map_ok(SagaOutput::into_output)
             })

@@ -32,6 +32,10 @@ const IGNORED: &[&str] = &[
     "postrider.saga_mail.recall.is_chosen",
 ];
 
+/// Released kinds whose items a migration moves or deletes. The tests of upgrades read what it has moved.
+const MIGRATED: &[&str] =
+    &["postrider.event_origin", "postrider.saga_trace", "postrider.task_key_end"];
+
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -99,7 +103,7 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
         let missing: Vec<_> = released
             .0
             .difference(&today.0)
-            .filter(|it| !IGNORED.iter().any(|field| it.starts_with(field)))
+            .filter(|it| !IGNORED.iter().chain(MIGRATED).any(|field| it.starts_with(field)))
             .collect();
         assert!(missing.is_empty(), "fields of {version} were renamed or removed: {missing:#?}");
     }

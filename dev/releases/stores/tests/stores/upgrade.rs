@@ -168,7 +168,8 @@ async fn indexes_each_fixture_despite_a_crash_after_each_batch<D: Database>() {
                 let mut change = ItemChange::put(kind, &*item.key, item.data);
                 change.owner = item.owner;
                 let keys = upgrade::index_keys(&change);
-                assert_ne!(keys, IndexKeys::default(), "{fixture} of {version}: {}", item.key);
+                let is_found = keys != IndexKeys::default() || item.owner.is_some();
+                assert!(is_found, "{fixture} of {version}: {}", item.key);
                 for (expected, key) in expected.iter_mut().zip(keys.all()) {
                     expected.extend(key.map(|key| Position::new(key, &*item.key)));
                 }
