@@ -213,7 +213,7 @@ impl Finder {
             false => Position::new(range.prefix.as_ref(), key),
         });
         let is_descending = self.is_newest_first;
-        self.add(Origin::Index(ItemSearch { after, is_descending, ..range.search(self.first) }));
+        self.add(Origin::Index(ItemSearch { is_descending, after, ..range.search(self.first) }));
     }
 
     /// For a list by key: adds the items with these keys, from the first of `kinds` that has them.

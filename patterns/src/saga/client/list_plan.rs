@@ -30,7 +30,7 @@ pub(super) async fn finder(store: &dyn Store, query: &SagaQuery) -> Result<Finde
         for kind in kinds {
             let with_prefix = ItemQuery::new(kind, 0).with_prefix(&*query.prefix);
             visit_items(store, with_prefix, |item| {
-                add(SagaInfo::describe(&item, kind == FINISHED), kind, item)
+                add(SagaInfo::describe(&item, kind == FINISHED), kind, item);
             })
             .await?;
         }
