@@ -139,6 +139,12 @@ async fn work_passes_between_processes_at_once_and_by_polls_if_wake_ups_are_lost
             work.await;
             assert!(start.elapsed() <= limit, "{name} took {:?}", start.elapsed());
         };
+        // The instance keeps the first sagas of a function in memory while they wait.
+        web.saga("first").start(&Job).await.unwrap();
+        sleep(SECOND / 10).await;
+        let start = Env::system().now();
+        web.saga::<Job>("first").ask(&Go).await.unwrap();
+        assert!(start.elapsed() <= limit, "a signal took {:?}", start.elapsed());
         let outbox = std::pin::pin!(async {
             let (id, changes) =
                 web.submit_on_commit(&Double(1), SubmitOptions::default()).await.unwrap();

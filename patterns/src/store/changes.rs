@@ -95,6 +95,8 @@ pub struct ItemChange {
     /// The keys by which [`Store::search`](super::Store::search) finds the item. They replace all of its earlier ones. Claims and
     /// renewals keep them. Default: none.
     pub index_keys: IndexKeys,
+    /// Whether another than its owner changes it, so that the owner needs a wake-up.
+    pub(crate) wakes_owner: bool,
 }
 
 impl ItemChange {
@@ -107,7 +109,17 @@ impl ItemChange {
     pub fn delete(kind: impl Into<String>, key: impl Into<String>) -> Self {
         let (kind, key, expected) = (kind.into(), key.into(), Expected::Any);
         let index_keys = IndexKeys::default();
-        Self { kind, key, expected, data: None, due: None, owner: None, lane: None, index_keys }
+        Self {
+            kind,
+            key,
+            expected,
+            data: None,
+            due: None,
+            owner: None,
+            lane: None,
+            index_keys,
+            wakes_owner: false,
+        }
     }
 
     /// Sets the [expected](Self::expected) version. Default: [`Expected::Any`].

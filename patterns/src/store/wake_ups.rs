@@ -49,6 +49,8 @@ impl Topics {
     pub const ALL: Self = Self(u64::MAX);
     /// New messages, and due items of any kind.
     pub const WORK: Self = Self((1 << FIRST_AWAITED) - 1);
+    /// An item that another than its owner has changed.
+    pub(crate) const OWNED: Self = Self(1 << (FIRST_CATEGORY - 1));
     /// New events of any category.
     pub const EVENTS: Self = Self(u64::MAX << FIRST_CATEGORY);
 
@@ -64,6 +66,9 @@ impl Topics {
         }
         for item in &changes.items {
             topics |= Self::items(&item.kind);
+            if item.wakes_owner {
+                topics |= Self::OWNED;
+            }
             if item.owner.is_none() && item.due.is_some_and(|due| due <= now) {
                 topics |= Self::work(&item.kind);
             }

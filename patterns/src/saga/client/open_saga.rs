@@ -52,6 +52,7 @@ impl OpenSaga {
             due: if self.wakes() { Some(DateTime::UNIX_EPOCH) } else { item.due },
             expected: Expected::Version(item.version),
             lane: self.has_new_lane.then(|| self.lane.clone()),
+            wakes_owner: item.owner.is_some(),
             ..info.put(UNFINISHED, item.owner)
         }
     }

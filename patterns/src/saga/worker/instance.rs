@@ -10,7 +10,7 @@ use postrider_core::{Env, ErrorKind, Result, Transport, sync::lock};
 use serde_json::Value;
 use tokio::{
     sync::{Notify, OnceCell},
-    time::sleep,
+    time::{sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
@@ -39,8 +39,8 @@ use crate::{
         steps::Report,
     },
     store::{
-        Alarms, Changes, Duty, Expected, Item, ItemQuery, Lane, Next, Reporter, Scan, Store,
-        kinds::SAGA_MAIL,
+        Alarms, Changes, Duty, Expected, Item, ItemQuery, Lane, Next, Pace, Reporter, Scan, Store,
+        Topics, kinds::SAGA_MAIL,
     },
     work_queue::WorkQueue,
 };
@@ -300,9 +300,14 @@ impl Instance {
 
     async fn watch_items(self: &Arc<Self>) {
         let reporter = Reporter::new(&self.store, "commands for sagas not read");
+        let (mut commands, mut pace) = (self.store.subscribe(Topics::OWNED), Pace::default());
         loop {
             self.wait_for_sagas().await;
-            sleep(WATCH_INTERVAL).await;
+            if timeout(WATCH_INTERVAL, commands.next()).await.is_ok() {
+                // Each read has all owned sagas.
+                sleep(pace.delay(WATCH_INTERVAL / 4)).await;
+                commands.take();
+            }
             reporter.check(self.read_items().await);
         }
     }
