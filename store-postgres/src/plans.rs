@@ -58,7 +58,9 @@ async fn searches_use_their_indexes() {
     let of_category = EventQuery::all(1).in_categories(["user/".to_owned()]).limited();
     for query in [of_category.clone(), of_category.newest_first()] {
         let types = ["text", "text[]", "bigint", "bigint", "bigint"];
-        assert_eq!(used(&types, search::events(&query)).await, "events_category");
+        for sql in [search::events(&query), search::small_events(&query)] {
+            assert_eq!(used(&types, sql).await, "events_category");
+        }
     }
     assert_eq!(
         used(&["text[]", "int[]", "text[]"], outlook::SQL.clone()).await,

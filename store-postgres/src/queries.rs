@@ -57,7 +57,15 @@ impl Store for PostgresStore {
     async fn events(&self, query: &EventQuery) -> Result<Vec<StoredEvent>> {
         let [after, max, max_bytes] =
             [query.after, query.max as u64, query.max_bytes as u64].map(to_integer);
-        let values: [&dyn Value; 5] = [&query.stream, &query.categories, &after, &max, &max_bytes];
+        let share = max_bytes / max.max(1);
+        let mut values: [&dyn Value; 5] = [&query.stream, &query.categories, &after, &max, &share];
+        if query.max_bytes < usize::MAX {
+            let rows = self.query("read", &search::small_events(query), &values).await?;
+            if rows.iter().all(|row| row.get::<_, Option<&[u8]>>(7).is_some()) {
+                return Ok(rows.iter().map(event).collect());
+            }
+        }
+        values[4] = &max_bytes;
         let rows = self.query("read", &search::events(query), &values).await?;
         Ok(rows.iter().map(event).collect())
     }
