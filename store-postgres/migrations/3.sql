@@ -98,6 +98,25 @@ create trigger refuse_old_writer before insert or update or delete on postrider.
 when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
 execute function postrider.refuse_old_writer();
 
+-- Only instances of 0.1 call it with these parameters. Without it, they would fail for a missing function, and not say why.
+create or replace function postrider.commit_group(
+    awaited text, wait_ms int, locked_keys text[],
+    expected_streams text[], expected_versions bigint[],
+    event_streams text[], event_versions bigint[], event_ids uuid[], event_types text[], event_type_versions bigint[],
+    event_times timestamptz[], event_data bytea[],
+    continued_journals text[], continued_numbers bigint[],
+    entry_journals text[], entry_numbers bigint[], entry_data bytea[],
+    deleted_journals text[],
+    item_actions text[], item_kinds text[], item_keys text[], item_versions bigint[], item_data bytea[],
+    item_dues timestamptz[], item_owners uuid[], item_tenants text[], item_lanes text[],
+    message_keys text[], message_data bytea[], message_tenants text[],
+    published bigint[]
+) returns text[] language plpgsql as $$
+begin
+    delete from postrider.outbox where false; -- Runs the trigger.
+    return null;
+end $$;
+
 -- Applies the events, journal entries and items of one set of changes. Returns the reason if it conflicts with earlier
 -- changes. If some of it was written before, it fails with the code PR409 instead, so that the transaction is rolled back.
 create or replace function postrider.apply(changes jsonb) returns text language plpgsql as $$
@@ -119,6 +138,17 @@ begin
                 select version from postrider.events where stream = change->>0 order by version desc limit 1), 0);
             if next <> 1 + (change->>1)::bigint then
                 conflict := format('the stream %L is at version %s, not %s', change->>0, next - 1, change->>1);
+                exit changes;
+            end if;
+        end loop;
+
+        for change in select jsonb_array_elements(changes->'expected_items') loop
+            perform from postrider.items item
+            where item.kind = change->>'kind' and item.key = change->>'key' and item.version = (change->>'version')::bigint
+            for share;
+            if not found then
+                conflict := format('the item %L of the kind %L is not at version %s', change->>'key', change->>'kind',
+                    change->>'version');
                 exit changes;
             end if;
         end loop;
@@ -228,10 +258,11 @@ end $$;
 
 -- Commits a group with one statement for each kind of change. The arrays are the columns of the changes, whose order must
 -- not matter. Returns no locks after success. Otherwise it changes nothing, and returns the result of `lock_group`, or null
--- for a conflict or a locked row. The function with fewer parameters stays, so that an instance of 0.1 meets the triggers above.
+-- for a conflict or a locked row.
 create function postrider.commit_group(
     awaited text, wait_ms int, locked_keys text[],
     expected_streams text[], expected_versions bigint[],
+    required_kinds text[], required_keys text[], required_versions bigint[],
     event_streams text[], event_versions bigint[], event_ids uuid[], event_types text[], event_type_versions bigint[],
     event_times timestamptz[], event_data bytea[], event_origins bytea[],
     continued_journals text[], continued_numbers bigint[],
@@ -263,6 +294,16 @@ begin
         exception when sqlstate 'PR000' then
         end;
         if has_many_keys then
+            return null;
+        end if;
+    end if;
+
+    if cardinality(required_keys) > 0 then
+        perform from (select unnest(required_kinds) as kind, unnest(required_keys) as key, unnest(required_versions) as version) required
+        where not exists (
+            select from postrider.items item
+            where item.kind = required.kind and item.key = required.key and item.version = required.version for share);
+        if found then
             return null;
         end if;
     end if;

@@ -31,7 +31,11 @@ pub(crate) fn encode(changes: &Changes, envelopes: &[Vec<u8>]) -> Value {
 
     let published = changes.published.iter().map(|id| to_integer(*id));
     let streams = changes.expected_streams.iter();
+    let expected_items = changes.expected_items.iter().map(
+        |item| json!({ "kind": item.kind, "key": item.key, "version": to_integer(item.version) }),
+    );
     json!({
+        "expected_items": expected_items.collect::<Vec<_>>(),
         "expected_streams": streams.map(|(name, at)| json!([name, to_integer(*at)])).collect::<Vec<_>>(),
         "events": changes.events.iter().map(event).collect::<Vec<_>>(),
         "erased_streams": changes.erased_streams,

@@ -34,6 +34,11 @@ pub(crate) async fn write(
     for (stream, version) in &changes.expected_streams {
         check_stream(stream, Some(*version), stream_version(db, stream).await?)?;
     }
+    for item in &changes.expected_items {
+        let sql = "select version, 0, 0, 0 from postrider_store_items where kind = ?1 and key = ?2";
+        let found = db.find(sql, &[text(&item.kind), text(&item.key)]).await?;
+        item.check_version(found.map(|[version, ..]| version.unsigned_abs()))?;
+    }
     for event in &changes.events {
         add_event(db, event).await?;
     }

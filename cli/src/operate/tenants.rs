@@ -62,7 +62,9 @@ enum Command {
 
 pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<String> {
     let tenants = Tenants::new(&store.open_any().await?);
-    let listed = tenants.list().await?;
+    // A list counts all waiting work.
+    let listed =
+        if matches!(command, Command::Add { .. }) { Vec::new() } else { tenants.list().await? };
     let find = |tenant: &Tenant| listed.iter().find(|info| info.tenant == *tenant);
     let check_stopped = |tenant: &Tenant, force: bool| -> Result<()> {
         if !force && find(tenant).is_some_and(|info| info.is_running) {

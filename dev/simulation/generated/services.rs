@@ -106,7 +106,7 @@ async fn root(
     function::run(it.world, saga, run).await
 }
 
-/// A `Child` whose output depends on the release.
+/// A `Child` with another output in each release.
 #[derive(serde::Serialize, serde::Deserialize, Saga)]
 #[saga("child", output = Value)]
 struct AnyChild(Run);

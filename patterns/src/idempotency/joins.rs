@@ -173,5 +173,7 @@ fn versions(changes: &Changes) -> Versions {
         Expected::Version(version) => Some((item.key.clone(), version)),
         Expected::Any | Expected::Absent => None,
     });
+    let items =
+        changes.expected_items.iter().map(|item| (item.key.clone(), item.version)).chain(items);
     changes.expected_streams.iter().cloned().chain(events).chain(appends).chain(items).collect()
 }

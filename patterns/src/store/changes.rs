@@ -31,6 +31,8 @@ pub(crate) const BATCH: usize = 200;
 pub struct Changes {
     /// Streams of events, and the version that each must have. A stream without events has the version 0.
     pub expected_streams: Vec<(String, u64)>,
+    /// Items that must have a version before the commit, which leaves them as they are.
+    pub expected_items: Vec<ExpectedItem>,
     /// New events, in order.
     pub events: Vec<EventRecord>,
     /// Streams to delete with all their events. Their next event has the version 1, and the positions are not used again.
@@ -45,6 +47,29 @@ pub struct Changes {
     pub messages: Vec<NewMessage>,
     /// IDs of published messages, to be deleted from the outbox.
     pub published: Vec<u64>,
+}
+
+/// An item that a commit [depends on](Changes::expect_item). Until that commit ends, the store must let nothing change it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExpectedItem {
+    /// The kind of the item.
+    pub kind: String,
+    /// The key of the item.
+    pub key: String,
+    /// The version that it must have.
+    pub version: u64,
+}
+
+impl ExpectedItem {
+    /// As [`ItemChange::check_version`].
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Conflict`] if the version is not the expected one.
+    pub fn check_version(&self, found: Option<u64>) -> Result<()> {
+        Expected::Version(self.version).check(&self.kind, &self.key, found)
+    }
 }
 
 /// A new entry of a journal.
@@ -95,7 +120,7 @@ pub struct ItemChange {
     /// The keys by which [`Store::search`](super::Store::search) finds the item. They replace all of its earlier ones. Claims and
     /// renewals keep them. Default: none.
     pub index_keys: IndexKeys,
-    /// Whether another than its owner changes it, so that the owner needs a wake-up.
+    /// Whether a client changes an owned item, so that the owner needs a wake-up.
     pub(crate) wakes_owner: bool,
 }
 
@@ -136,17 +161,7 @@ impl ItemChange {
     ///
     /// [`ErrorKind::Conflict`] if the version is not the expected one.
     pub fn check_version(&self, found: Option<u64>) -> Result<()> {
-        let is_expected = match self.expected {
-            Expected::Any => true,
-            Expected::Absent => found.is_none(),
-            Expected::Version(expected) => found == Some(expected),
-        };
-        if is_expected {
-            return Ok(());
-        }
-        let found = found.map_or("absent".to_owned(), |version| format!("version {version}"));
-        let reason = format!("expected {:?}, but the item is {found}", self.expected);
-        Err(conflict(reason).with_context("kind", &self.kind).with_context("key", &self.key))
+        self.expected.check(&self.kind, &self.key, found)
     }
 
     /// Sets [`due`](Self::due).
@@ -189,6 +204,22 @@ pub enum Expected {
     Version(u64),
 }
 
+impl Expected {
+    fn check(self, kind: &str, key: &str, found: Option<u64>) -> Result<()> {
+        let is_expected = match self {
+            Self::Any => true,
+            Self::Absent => found.is_none(),
+            Self::Version(expected) => found == Some(expected),
+        };
+        if is_expected {
+            return Ok(());
+        }
+        let found = found.map_or("absent".to_owned(), |version| format!("version {version}"));
+        let reason = format!("expected {self:?}, but the item is {found}");
+        Err(conflict(reason).with_context("kind", kind).with_context("key", key))
+    }
+}
+
 /// A message to be published after the commit.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
@@ -213,6 +244,7 @@ impl Changes {
     pub fn and(mut self, other: Self) -> Self {
         let Self {
             expected_streams,
+            expected_items,
             events,
             erased_streams,
             appends,
@@ -222,6 +254,7 @@ impl Changes {
             published,
         } = other;
         self.expected_streams.extend(expected_streams);
+        self.expected_items.extend(expected_items);
         self.events.extend(events);
         self.erased_streams.extend(erased_streams);
         self.appends.extend(appends);
@@ -237,6 +270,18 @@ impl Changes {
     #[must_use]
     pub fn expect_stream(mut self, stream: impl Into<String>, version: u64) -> Self {
         self.expected_streams.push((stream.into(), version));
+        self
+    }
+
+    /// Requires that an item still has this version. It costs less than a change, and the version stays the same.
+    #[must_use]
+    pub fn expect_item(
+        mut self,
+        kind: impl Into<String>,
+        key: impl Into<String>,
+        version: u64,
+    ) -> Self {
+        self.expected_items.push(ExpectedItem { kind: kind.into(), key: key.into(), version });
         self
     }
 
@@ -342,6 +387,7 @@ impl Changes {
         let events = self.events.iter().flat_map(|event| [&event.stream, &event.event_type]);
         let journals = self.appends.iter().map(|append| &append.journal);
         let items = self.items.iter().flat_map(|item| [&item.kind, &item.key]);
+        let expected = self.expected_items.iter().flat_map(|item| [&item.kind, &item.key]);
         let keys = self.messages.iter().map(|message| &message.key);
         let lanes = self.items.iter().filter_map(|item| item.lane.as_ref());
         let lanes = lanes.flat_map(|lane| [lane.tenant.as_str(), &lane.name]);
@@ -353,6 +399,7 @@ impl Changes {
             .chain(journals)
             .chain(&self.deleted_journals)
             .chain(items)
+            .chain(expected)
             .chain(keys)
             .try_for_each(|key| check_key(key))?;
         self.messages.iter().try_for_each(|NewMessage { envelope, .. }| {

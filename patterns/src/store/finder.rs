@@ -21,7 +21,7 @@ const LOOKUPS: usize = 32;
 /// The place of an item in a list: its time in milliseconds, and its key. A list by key has no times.
 pub(crate) type Place = (i64, String);
 
-/// The items whose key in an index begins with a prefix.
+/// The part of an index with a common prefix.
 #[derive(Debug, Clone)]
 pub(crate) struct Range {
     prefix: IndexKey,
@@ -199,7 +199,7 @@ impl Finder {
         Ok(Self { is_newest_first: true, after: cursor.transpose()?, ..Self::by_key("", max) })
     }
 
-    /// For a list by key: adds the items of a kind whose keys begin with `prefix`.
+    /// For a list by key: adds the items of a kind. Their keys must begin with `prefix`.
     pub(crate) fn add_kind(&mut self, kind: &str, prefix: &str) {
         let query = ItemQuery::new(kind, self.first).with_prefix(prefix);
         let query = query.with_after(self.after.as_ref().map_or("", |(_, key)| key));

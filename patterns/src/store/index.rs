@@ -106,7 +106,7 @@ pub struct ItemSearch {
 }
 
 impl ItemSearch {
-    /// Selects the first `max` items whose key in an index begins with `prefix`.
+    /// Selects the first `max` items of an index. Their index keys must begin with `prefix`.
     ///
     /// # Panics
     ///

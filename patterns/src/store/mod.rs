@@ -93,7 +93,7 @@ pub use self::stall::LEASE_RECOVERY;
 pub use self::{admission::GuardedStore, step_saves::Reach};
 pub use self::{
     admission::TenantScope,
-    changes::{Append, Changes, Expected, ItemChange, MAX_KEY_BYTES, NewMessage},
+    changes::{Append, Changes, Expected, ExpectedItem, ItemChange, MAX_KEY_BYTES, NewMessage},
     envelope::encode_envelope,
     event::{EventQuery, EventRecord, StoredEvent, category_of, check_stream},
     in_memory::InMemoryStore,

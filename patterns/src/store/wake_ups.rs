@@ -16,7 +16,7 @@ use tokio::{sync::Notify, time::Instant};
 use super::{Changes, event::category_of, kinds};
 
 // Processes exchange the numbers of the topics, so add new kinds at the end.
-/// The kinds whose due items have a topic of their own.
+/// The due items of each of these kinds have a topic of their own.
 const WORK: [&str; 6] = [
     kinds::OUTBOX,
     kinds::SAGA,
@@ -26,7 +26,7 @@ const WORK: [&str; 6] = [
     kinds::LIMIT_LINE,
 ];
 const OTHER_WORK: usize = 9;
-/// The kinds for whose changes a caller can wait.
+/// A caller can wait for changes of the items of these kinds.
 const AWAITED: [&str; 7] = [
     kinds::TASK,
     kinds::SAGA,
@@ -49,7 +49,7 @@ impl Topics {
     pub const ALL: Self = Self(u64::MAX);
     /// New messages, and due items of any kind.
     pub const WORK: Self = Self((1 << FIRST_AWAITED) - 1);
-    /// An item that another than its owner has changed.
+    /// An owned item that a client has changed.
     pub(crate) const OWNED: Self = Self(1 << (FIRST_CATEGORY - 1));
     /// New events of any category.
     pub const EVENTS: Self = Self(u64::MAX << FIRST_CATEGORY);

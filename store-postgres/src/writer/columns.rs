@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use chrono::{DateTime, Datelike, SubsecRound, Utc};
-use postrider_patterns::store::{Append, EventRecord, Expected, INDEXES, ItemChange};
+use postrider_patterns::store::{Append, EventRecord, Expected, ExpectedItem, INDEXES, ItemChange};
 use postrider_postgres::Value;
 use uuid::Uuid;
 
@@ -15,6 +15,9 @@ use crate::changes::{limit_time, to_integer};
 pub(super) struct Columns<'a> {
     expected_streams: Vec<&'a str>,
     expected_versions: Vec<i64>,
+    required_kinds: Vec<&'a str>,
+    required_keys: Vec<&'a str>,
+    required_versions: Vec<i64>,
     event_streams: Vec<&'a str>,
     event_versions: Vec<i64>,
     event_ids: Vec<Uuid>,
@@ -64,6 +67,7 @@ impl<'a> Columns<'a> {
         for (stream, version) in &changes.expected_streams {
             self.advance_stream(stream, *version, *version)?;
         }
+        changes.expected_items.iter().try_for_each(|item| self.require(item))?;
         changes.events.iter().try_for_each(|event| self.add_event(event))?;
         changes.appends.iter().try_for_each(|entry| self.add_entry(entry))?;
         for journal in &changes.deleted_journals {
@@ -87,6 +91,14 @@ impl<'a> Columns<'a> {
             return Some(());
         };
         (version == from).then_some(())
+    }
+
+    fn require(&mut self, item: &'a ExpectedItem) -> Option<()> {
+        self.items.insert((&item.kind, &item.key)).then_some(())?;
+        self.required_kinds.push(&item.kind);
+        self.required_keys.push(&item.key);
+        self.required_versions.push(to_integer(item.version));
+        Some(())
     }
 
     fn add_event(&mut self, event: &'a EventRecord) -> Option<()> {
@@ -154,10 +166,13 @@ impl<'a> Columns<'a> {
     }
 
     /// In the order of the parameters.
-    pub(super) fn values(&self) -> [&dyn Value; 34] {
+    pub(super) fn values(&self) -> [&dyn Value; 37] {
         [
             &self.expected_streams,
             &self.expected_versions,
+            &self.required_kinds,
+            &self.required_keys,
+            &self.required_versions,
             &self.event_streams,
             &self.event_versions,
             &self.event_ids,

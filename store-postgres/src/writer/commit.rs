@@ -52,12 +52,13 @@ impl Commit {
     /// The kind and the key of each advisory lock, except that of events. Messages have no kind.
     pub(super) fn locks(&self) -> impl Iterator<Item = (&str, &str)> {
         let items = self.changes.items.iter().map(|item| (&*item.kind, &*item.key));
-        items.chain(self.changes.messages.iter().map(|message| ("", &*message.key)))
+        let expected = self.changes.expected_items.iter().map(|item| (&*item.kind, &*item.key));
+        items.chain(expected).chain(self.changes.messages.iter().map(|message| ("", &*message.key)))
     }
 
     /// At least the number of distinct [`locks`](Self::locks).
     pub(super) const fn lock_count(&self) -> usize {
-        self.changes.items.len() + self.changes.messages.len()
+        self.changes.items.len() + self.changes.expected_items.len() + self.changes.messages.len()
     }
 
     /// Whether the commit takes the lock with this name in `postrider.lock_group`.

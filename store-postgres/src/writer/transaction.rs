@@ -15,15 +15,15 @@ use crate::{changes, database::Database};
 
 const COMMIT_GROUP: &str =
     "select postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
-    $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37)";
+    $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40)";
 
 /// `commit_all` adds the messages, because only it can lock so many keys. Its time for other changes grows with their square,
 /// so `commit_group` applies those. If that does not succeed, the cast fails, which also takes back the messages.
 const COMMIT_LARGE: &str =
     "select (case postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
-        $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37)
+        $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40)
         when '{}' then '0' else 'a conflict; the commit is repeated in another way' end)::int
-    from postrider.commit_all(case when set_config('lock_timeout', $2::int::text, true) <> '' then $38::jsonb end)";
+    from postrider.commit_all(case when set_config('lock_timeout', $2::int::text, true) <> '' then $41::jsonb end)";
 
 const COMMIT_EACH: &str =
     "select held, codes, messages from postrider.commit_each($1, $2, $3, $4, $5, $6::jsonb)";

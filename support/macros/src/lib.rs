@@ -18,8 +18,8 @@ use self::attribute::{Declaration, Kind};
 /// | `stored` | its status and result are kept in the store | they are not |
 /// | `queue = "name"` | its queue | its oldest name |
 /// | `priority = 9` | its priority, unless a submission has one | 4 |
-/// | `tag = function` | its tag, from a function or closure of `&Self` whose result implements `Display`. It is then stored | none |
-/// | `unique_until_started = function` | its key, from a function or closure of `&Self` whose result implements `Display`. It is then stored | none |
+/// | `tag = function` | its tag, from a function or closure of `&Self` that returns any `Display`. It is then stored | none |
+/// | `unique_until_started = function` | its key, from a function or closure of `&Self` that returns any `Display`. It is then stored | none |
 /// | `unique = function` | the same, for a key that also holds while the task runs | none |
 /// | `version = 2` | its version | 1 |
 /// | `earlier = Type` | its earlier form, converted by `From`; or a closure that converts it | none |
@@ -79,7 +79,7 @@ pub fn query(item: TokenStream) -> TokenStream {
 /// |---|---|---|
 /// | `output = Type` | the result of its function | `()` |
 /// | `signals = [Add, CheckOut]` | the signals that it receives; code that sends another one does not build | any |
-/// | `tag = function` | its tag, from a function or closure of `&Self` whose result implements `Display` | that of its parent |
+/// | `tag = function` | its tag, from a function or closure of `&Self` that returns any `Display` | that of its parent |
 /// | `status = Type` | the status that its function sets | none is declared |
 #[doc(alias = "workflow")]
 #[proc_macro_derive(Saga, attributes(saga))]

@@ -13,6 +13,8 @@ pub(super) struct Turn<'a> {
     pub(super) journal: &'a str,
     /// The state of the saga, if the commit changes it.
     state: Option<&'a ItemChange>,
+    /// The ID of the saga, if the commit only depends on its state.
+    unchanged: Option<&'a str>,
     entry: JournalEntry,
 }
 
@@ -26,13 +28,18 @@ impl<'a> Turn<'a> {
             Some(Self {
                 journal: &it.journal,
                 state: changes.items.iter().find(|item| is_state(item, &it.journal)),
+                unchanged: changes
+                    .expected_items
+                    .iter()
+                    .find(|it| it.kind == "saga")
+                    .map(|it| &*it.key),
                 entry: serde_json::from_slice(&it.data).ok()?,
             })
         })
     }
 
     pub(super) fn saga_id(&self) -> Option<&'a str> {
-        self.journal.strip_prefix("saga/").or_else(|| Some(&self.state?.key))
+        self.journal.strip_prefix("saga/").or_else(|| Some(&self.state?.key)).or(self.unchanged)
     }
 
     pub(super) fn has_ended(&self) -> bool {

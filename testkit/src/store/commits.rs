@@ -22,6 +22,7 @@ pub(super) fn tests() -> Vec<Test> {
         Test::new(applies_all_changes_or_none),
         Test::new(journal_entries_have_consecutive_numbers),
         Test::new(items_change_only_at_the_expected_version),
+        Test::new(commits_depend_on_the_versions_of_other_items),
         Test::new(changes_of_one_commit_are_applied_in_order),
         Test::new(one_of_several_writers_appends_an_entry),
         Test::new(concurrent_increments_are_all_counted),
@@ -120,6 +121,22 @@ async fn items_change_only_at_the_expected_version(database: Database) {
         let found = item(store, "a").await.map(|item| item.version);
         assert_eq!(if succeeds { Ok(found) } else { Err(found) }, version, "{changes:?}");
     }
+}
+
+async fn commits_depend_on_the_versions_of_other_items(database: Database) {
+    let store = &*database.open().await;
+    commit(store, Changes::new().item(put("a", "kept"))).await;
+    for (key, version, succeeds) in [("a", 1, true), ("a", 2, false), ("b", 1, false)] {
+        let written = format!("{key} {version}");
+        let changes = Changes::new().item(put(written.clone(), "")).expect_item(KIND, key, version);
+        assert_eq!(try_commit(store, &changes).await, succeeds, "{written}");
+        assert_eq!(item(store, &written).await.is_some(), succeeds, "{written}");
+    }
+    assert_eq!(item(store, "a").await.map(|item| item.version), Some(1));
+    // The requirement concerns the state before the commit.
+    let changes = Changes::new().item(put("a", "new")).expect_item(KIND, "a", 1);
+    assert!(try_commit(store, &changes).await);
+    assert!(!try_commit(store, &changes).await);
 }
 
 async fn changes_of_one_commit_are_applied_in_order(database: Database) {

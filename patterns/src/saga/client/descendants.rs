@@ -14,7 +14,7 @@ use crate::saga::format::{
     short_run,
 };
 
-/// The IDs of the sagas whose descendants are wanted.
+/// The IDs of the ancestors.
 pub(crate) type Roots<'a> = &'a BTreeSet<&'a str>;
 
 pub(crate) struct Descendant {
@@ -75,7 +75,7 @@ impl SagaClient {
     pub(crate) async fn descendants(&self, roots: Roots<'_>) -> Result<Vec<Descendant>> {
         let mut nodes = Nodes::new();
         let mut children = Vec::new();
-        // Those whose IDs do not lead to an ancestor need a search of their own.
+        // A saga needs a search of its own if its ID does not lead to an ancestor.
         let mut origins: Vec<_> = roots.iter().map(|id| (*id).to_owned()).collect();
         while let Some(origin) = origins.pop() {
             for saga in self.indexed_below(&origin).await? {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use postrider_core::{Error, ErrorKind, Result};
 use serde::Serialize;
+use serde_json::Value;
 
 use super::{SagaClient, open_saga::OpenSaga, to_value};
 use crate::{
@@ -12,8 +13,8 @@ use crate::{
     saga::{
         engine::{Command, Ruling, judge},
         format::{
-            Action, InboxMessage, Input, Progress, ReplyAddress, SagaInfo, StepId, Watch, inbox,
-            whole_millis,
+            Action, Cause, InboxMessage, Input, JournalEntry, Progress, ReplyAddress, SagaInfo,
+            StepId, Watch, inbox, read_journal, whole_millis,
         },
     },
     store::Changes,
@@ -178,6 +179,21 @@ impl SagaClient {
             .await
     }
 
+    /// Fails if a step has ended by itself, just before its answer was stored.
+    async fn confirm_answer(
+        &self,
+        saga_id: &str,
+        journal: &str,
+        step: StepId,
+        answer: &Value,
+    ) -> Result<()> {
+        let is_other_end = |entry: &JournalEntry| matches!(&entry.cause, Cause::Replied(ended, outcome) if *ended == step && outcome.as_ref().ok() != Some(answer));
+        if read_journal(&*self.store, saga_id, journal).await?.iter().any(is_other_end) {
+            return Err(refused(saga_id, "the step has just ended with a result of its own"));
+        }
+        Ok(())
+    }
+
     async fn progress(&self, saga_id: &str) -> Result<Progress> {
         Ok(self.history(saga_id).await?.iter().collect())
     }
@@ -217,12 +233,24 @@ impl SagaClient {
             Command::Cancel => open.info.holds.paused_at = None,
             _ => {}
         }
+        // The end of such a step does not change the state, so the commit would not conflict with it.
+        let is_direct = |step: StepId| {
+            matches!(progress.steps[step].request.action, Action::Call(_) | Action::Run(_))
+        };
+        let unconfirmed = match &input {
+            Some(Input::Answer(step, answer)) if is_direct(*step) => {
+                Some((open.info.journal(), *step, answer.clone()))
+            }
+            _ => None,
+        };
         input.into_iter().try_for_each(|input| open.info.add_input(input))?;
         if !matches!(command, Command::Skip(_)) {
             open.info.holds.retry();
         }
         open.set_progressing(&progress);
-        self.save(open, changes).await
+        self.save(open, changes).await?;
+        let Some((journal, step, answer)) = unconfirmed else { return Ok(()) };
+        self.confirm_answer(saga_id, &journal, step, &answer).await
     }
 
     /// Returns the changes that stop the task or the child of a step.

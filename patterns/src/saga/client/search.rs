@@ -113,7 +113,7 @@ pub struct SagaQuery {
     pub before: Option<DateTime<Utc>>,
     /// The IDs must sort after this one: the [`next`](SagaPage::next) of the previous page. Default: empty.
     pub after: String,
-    /// Whether to begin with the sagas whose [time](Self::since) is latest. Default: false.
+    /// Whether to begin with the latest [time](Self::since). Default: false.
     ///
     /// [`after`](Self::after) is then no ID, and can only be the `next` of a page. It has no effect on [`SagaFilter::Failing`].
     /// A saga that ends between two pages can be missed.

@@ -3,7 +3,8 @@
 //! | part | when |
 //! |---|---|
 //! | entries of the journal | the function has had a turn, or an undo or a cancellation has ended |
-//! | the state, with its owner and due time | it has changed, the saga is released, or the journal grows. Its version makes the commit fail after a cancellation or a pause |
+//! | the state, with its owner and due time | it has changed, the saga is released, or a concurrent command of a client must fail |
+//! | the version that the state must have | otherwise, if the journal grows. It makes the commit fail after a cancellation or a pause |
 //! | the trace of the start | the stored journal is empty, and the program exports traces |
 //! | failed attempts, and the mark as failing | they have changed. Alone, they only need a [report](super::Need::ReportFailures) |
 //! | receipts | the function has read or answered a signal, or cannot decode one |
@@ -46,7 +47,7 @@ pub(crate) struct Pending {
     pub(super) watches: BTreeSet<StepId>,
     /// The failed tasks to submit again.
     pub(super) reruns: BTreeMap<StepId, Route>,
-    /// Whether the commit must fail if the state has changed, as by a cancellation or the claim of another instance.
+    /// Whether the commit must store the state even if that is the same. A client that has read an earlier journal then reads again.
     pub(super) must_own: bool,
     /// The latest deadline that the entries have passed, if a signal could have come first.
     pub(super) passed_deadline: Option<DateTime<Utc>>,
@@ -106,6 +107,9 @@ impl Engine {
         }
         if self.is_state_changed() {
             changes = self.with_state(changes, terms);
+        } else if let Some(version) = self.stored_version().filter(|_| !pending.entries.is_empty())
+        {
+            changes = changes.expect_item(UNFINISHED, &*info.id, version);
         }
         if failures.has_changes(info.status, self.progress()) {
             changes = changes.and(failures.changes(info, self.progress(), terms));

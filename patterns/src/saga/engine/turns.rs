@@ -117,8 +117,8 @@ impl Engine {
     pub(super) fn add(&mut self, entry: JournalEntry) {
         let (failed_child, at) = (self.failed_child(&entry), entry.at);
         self.races.note_entry(&entry, self.execution.progress());
-        // A cancellation or a pause that was accepted before must make the commit fail.
-        self.pending.must_own = true;
+        // A client must not accept a cancellation on the strength of the journal before this entry.
+        self.pending.must_own |= entry.pivot || entry.end.is_some();
         let progress = self.execution.progress();
         if let Cause::Replied(step, outcome) = &entry.cause {
             let action = &progress.steps[*step].request.action;
@@ -131,6 +131,7 @@ impl Engine {
                 && progress.steps.iter().rev().any(may_have_won)
             {
                 self.pending.passed_deadline = self.pending.passed_deadline.max(Some(*deadline));
+                self.pending.must_own = true;
             }
         }
         if !entry.dropped.is_empty() || entry.end.is_some() {

@@ -52,13 +52,13 @@ impl SagaStatus {
         !matches!(self, Self::Running | Self::Completed)
     }
 
-    /// Returns the sagas with this status whose key in an index has `group` before the status.
+    /// Returns the range of an index for this status. `group` is the part of the keys before the status.
     pub(crate) fn range(self, index: usize, group: IndexKey) -> Range {
         Range::new(self.kind(), index, group.letter(self.letter()))
     }
 }
 
-/// Returns the indexed children of a saga, and those of all sagas whose IDs are derived from its ID.
+/// Returns the indexed children of a saga, and those of all sagas with an ID that is derived from its ID.
 pub(crate) fn below(kind: &str, saga_id: &str) -> Range {
     Range::new(kind, BY_PARENT, IndexKey(format!("{saga_id}/").into_bytes()))
 }

@@ -128,7 +128,7 @@ impl Watches {
     }
 }
 
-/// A wait for changes. Create it before the read whose result it compares, so that it misses no wake-up.
+/// A wait for changes. Create it before the first read, so that it misses no wake-up.
 pub(crate) struct Watch {
     board: Arc<Board>,
     id: u64,

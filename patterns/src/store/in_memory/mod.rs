@@ -306,6 +306,7 @@ impl State {
             Mark::NewestEvent => self.categories.get(kind)?.last().copied(),
         }
     }
+
     fn check_streams(&self, changes: &Changes) -> Result<()> {
         let version = |stream: &str| self.streams.get(stream).map_or(0, Vec::len) as u64;
         for (stream, expected) in &changes.expected_streams {
@@ -334,6 +335,11 @@ impl State {
     }
 
     fn check_items(&self, changes: &Changes) -> Result<()> {
+        for item in &changes.expected_items {
+            item.check_version(
+                self.kinds.get(&item.kind).and_then(|items| items.version(&item.key)),
+            )?;
+        }
         let mut versions = BTreeMap::new();
         for change in &changes.items {
             let ItemChange { kind, key, data, .. } = change;

@@ -22,12 +22,14 @@ pub(super) const BY_TYPE: usize = 2;
 pub(super) const BY_TAG: usize = 3;
 pub(super) const BY_QUEUE: usize = 4;
 
-/// The status of a task, with the queued ones in two groups.
+/// The status of a task, with the queued ones in three groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum State {
     /// Queued, and expected in its queue within a minute of its last change.
     Ready = b'q',
+    /// Queued, with a next run that [`BY_QUEUE`] does not show: it waits for a limit, or was postponed without its message.
+    Shifted = b's',
     /// Any other queued task.
     Waiting = b'w',
     Running = b'r',
@@ -41,7 +43,7 @@ pub(super) enum State {
 impl State {
     pub(super) const fn of_status(status: StoredStatus) -> &'static [Self] {
         match status {
-            StoredStatus::Queued => &[Self::Waiting, Self::Ready],
+            StoredStatus::Queued => &[Self::Waiting, Self::Shifted, Self::Ready],
             StoredStatus::Running => &[Self::Running],
             StoredStatus::Retrying => &[Self::Retrying],
             StoredStatus::Done => &[Self::Done],
@@ -55,7 +57,7 @@ impl State {
         matches!(self, Self::Ready | Self::Running)
     }
 
-    /// Returns the tasks in this state whose key in an index has `group` before the state.
+    /// Returns the range of an index for this state. `group` is the part of the keys before the state.
     pub(super) fn range(self, index: usize, group: IndexKey) -> Range {
         Range::new(TASK, index, group.letter(self as u8))
     }
@@ -73,7 +75,9 @@ pub(super) fn watched(queue: &IndexKey) -> Range {
 
 impl Record {
     pub(super) fn state(&self) -> State {
+        let is_postponed = self.edit.as_ref().is_some_and(|edit| edit.run_at.is_some());
         match self.status {
+            StoredStatus::Queued if is_postponed || self.parked_until.is_some() => State::Shifted,
             StoredStatus::Queued if self.is_watched() && self.waits_until().is_none() => {
                 State::Ready
             }

@@ -6,7 +6,7 @@ use postrider_core::Result;
 
 use super::{
     StoredStatus, TaskQuery,
-    indexes::{BY_QUEUE, BY_STATE, BY_TAG, BY_TIME, BY_TYPE, State},
+    indexes::{BY_QUEUE, BY_STATE, BY_TAG, BY_TIME, BY_TYPE, State, watched},
 };
 use crate::{
     message::normal_tag,
@@ -103,6 +103,8 @@ async fn by_id(store: &dyn Store, query: &TaskQuery, after: &str) -> Result<Find
         || states == [State::Done];
     if is_narrow && let Some(ids) = few_ids(store, query).await? {
         finder.add_keys(&[TASK], ids);
+    } else if let Some(ids) = few_due_ids(store, query, &states).await? {
+        finder.add_keys(&[TASK], ids);
     } else if !has_done && let Some(ready) = ready_by_id(store, query, &states).await? {
         ready.iter().for_each(|range| finder.add_range(range));
         if states.contains(&State::Running) {
@@ -146,6 +148,32 @@ async fn few_ids(store: &dyn Store, query: &TaskQuery) -> Result<Option<BTreeSet
     let brief = ranges.iter().filter(|(state, _)| state.is_brief());
     let mut ids = BTreeSet::new();
     for (_, range) in ranges.iter().chain(brief).collect::<Vec<_>>() {
+        if !range.add_keys(store, &mut ids, MAX_SORTED).await? {
+            return Ok(None);
+        }
+    }
+    Ok(Some(ids))
+}
+
+/// As [`few_ids`], by the time of the next run. `None` also if the query does not limit that.
+async fn few_due_ids(
+    store: &dyn Store,
+    query: &TaskQuery,
+    states: &[State],
+) -> Result<Option<BTreeSet<String>>> {
+    if query.due_before.or(query.due_after).is_none() || !states.contains(&State::Waiting) {
+        return Ok(None);
+    }
+    let selected = Range::new(TASK, BY_QUEUE, name_if_given(query.queue.as_deref()));
+    let Some(queues) = selected.groups(store, 2 * PART, MAX_GROUPS).await? else { return Ok(None) };
+    let of_queue = |queue: IndexKey| {
+        let long_waits = watched(&queue).between(query.due_after, query.due_before);
+        [long_waits, Range::new(TASK, BY_QUEUE, queue.millis(0))]
+    };
+    let others = states.iter().filter(|state| matches!(state, State::Shifted | State::Retrying));
+    let others = others.map(|state| state.range(BY_STATE, IndexKey::new()));
+    let mut ids = BTreeSet::new();
+    for range in queues.into_iter().flat_map(of_queue).chain(others).collect::<Vec<_>>() {
         if !range.add_keys(store, &mut ids, MAX_SORTED).await? {
             return Ok(None);
         }

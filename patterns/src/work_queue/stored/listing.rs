@@ -32,8 +32,8 @@ impl Tasks {
     /// chosen them. A query can also ask for the [newest first](TaskQuery::newest_first). Cancellation safe.
     ///
     /// A call reads about 10,000 tasks at most, so a page can be short or empty although it has a [next](TaskPage::next) one.
-    /// Indexes serve the status, the tag, the type, the queue and the time of the last change. The other conditions filter what
-    /// those select. Tasks that only a later release can read are left out.
+    /// Indexes serve the status, the tag, the type, the queue and the time of the last change. In the order of IDs, they also serve
+    /// the time of the next run. The other conditions filter what those select. Tasks that only a later release can read are left out.
     ///
     /// # Errors
     ///

@@ -50,7 +50,7 @@ pub(super) struct Suspects {
 }
 
 impl Suspects {
-    /// Reads the watched tasks of a queue, up to the first whose long wait has not ended. If there are too many suspects, it leaves
+    /// Reads the watched tasks of a queue, up to the first that is still in a long wait. If there are too many suspects, it leaves
     /// the position of the next search in `rest`.
     pub(super) async fn find(
         records: &Records,

@@ -12,7 +12,7 @@ use postrider_patterns::{
 use tokio::time::sleep;
 
 use super::{DAY, MINUTE, SECOND, World, wait_for};
-use crate::support::test_store::test_store;
+use crate::support::test_store::{Point, test_store};
 
 const MARK: &str = "postrider.failing_saga";
 const ATTEMPTS: &str = "postrider.failed_attempts";
@@ -118,6 +118,24 @@ async fn an_answer_ends_the_report_and_a_mark_that_remains_is_ignored() {
     assert!(ids(&sagas, "failing", "").await.is_empty());
     sleep(DAY / 100).await;
     assert_eq!(world.store.count_items(MARK).await.unwrap(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_answer_fails_if_its_step_ends_first() {
+    let world = World::new().await;
+    for (method, time) in [("create", SECOND), ("reserve", 5 * SECOND)] {
+        world.services.set(method, move || sleep(time).map(|()| Ok("its own".to_owned())));
+    }
+    let sagas = world.start().await;
+    sagas.start_saga("take_order", "7", &7).await.unwrap();
+    let version = world.version("7").await;
+    let slow = test_store(Arc::clone(&world.store), |point| {
+        sleep(2 * SECOND * u32::from(point == Point::BeforeCommit)).map(Ok).boxed()
+    });
+    let error = SagaClient::new(&slow).answer("7", 0, &"by hand").await.unwrap_err();
+    assert!(error.to_string().contains("has just ended"), "{error}");
+    assert_eq!(world.version("7").await, version + 1, "only the answer has written the state");
+    wait_for(&sagas, "7", SagaStatus::Completed).await;
 }
 
 #[tokio::test(start_paused = true)]

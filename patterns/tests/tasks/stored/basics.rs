@@ -34,7 +34,8 @@ tests! {
         thousands_of_waiters_share_their_reads,
         concurrent_first_submissions_share_their_declarations,
         lists_tasks_in_pages,
-        a_store_without_indexes_lists_the_newest_first_too,
+        lists_the_newest_first,
+        lists_by_the_next_run_without_reading_later_tasks,
         tenants_see_only_their_tasks;
 }
 
@@ -327,7 +328,7 @@ async fn tenants_see_only_their_tasks(world: &World) {
     assert!(other.get(&id).await.unwrap().is_some());
 }
 
-async fn a_store_without_indexes_lists_the_newest_first_too(world: &World) {
+async fn lists_the_newest_first(world: &World) {
     let (setup, mut ids) = (Setup::new(world).await, Vec::new());
     for number in 0..3 {
         ids.insert(0, setup.submit(number).await);
@@ -343,4 +344,15 @@ async fn a_store_without_indexes_lists_the_newest_first_too(world: &World) {
     assert_eq!(second.next, None);
     let cancelled = tasks.list(&TaskQuery::default().with_status(StoredStatus::Cancelled)).await;
     assert!(cancelled.unwrap().tasks.iter().map(|it| &it.id).eq(&ids[..1]));
+}
+
+async fn lists_by_the_next_run_without_reading_later_tasks(world: &World) {
+    let setup = Setup::new(world).await;
+    setup.queue.submit_all_with(&jobs(0..11_000), stored().delay(3 * DAY)).await.unwrap();
+    let mut ids = vec![setup.submit(0).await];
+    ids.extend(setup.queue.submit_all_with(&jobs(0..1), stored().delay(HOUR)).await.unwrap());
+    let soon = TaskQuery::default().with_due_before(setup.store.timestamp() + DAY);
+    let page = setup.tasks.list(&soon).await.unwrap();
+    assert!(page.tasks.iter().map(|task| &task.id).eq(&ids), "{page:?}");
+    assert_eq!(page.next, None);
 }

@@ -32,9 +32,13 @@ const IGNORED: &[&str] = &[
     "postrider.saga_mail.recall.is_chosen",
 ];
 
-/// Released kinds whose items a migration moves or deletes. The tests of upgrades read what it has moved.
+/// What a migration deletes, or moves out of records that no fixture has. The tests of upgrades read a moved trace.
 const MIGRATED: &[&str] =
-    &["postrider.event_origin", "postrider.saga_trace", "postrider.task_key_end"];
+    &["postrider.event_origin.event_id", "postrider.saga_trace", "postrider.task_key_end"];
+
+/// Origins were items, and are now a column. This gives them their released paths.
+const ORIGINS: &str = "union all select 'postrider.event_origin', x''
+    union all select 'postrider.event_origin.origin', origin from PREFIX_events where origin is not null";
 
 /// JSON or MessagePack of any type.
 #[derive(Deserialize)]
@@ -96,7 +100,8 @@ async fn assert_still_written(versions: &[&str], fixture: &str, write: impl Asyn
     let records = if fixture == "broker" { BROKER } else { STORE };
     let database = Sqlite::create().await;
     write(&database.url()).await;
-    let today = Paths::of(&database, &records.replace("PREFIX_", Sqlite::PREFIX));
+    let all = if fixture == "broker" { records.to_owned() } else { format!("{records} {ORIGINS}") };
+    let today = Paths::of(&database, &all.replace("PREFIX_", Sqlite::PREFIX));
     let records = &records.replace("PREFIX_", Sqlite::RELEASED_PREFIX);
     for version in versions {
         let released = Paths::of(&Sqlite::load(version, fixture).await, records);

@@ -76,7 +76,7 @@ pub async fn in_two_processes(run: &Run, max_connections: u32, poll_ms: u64) -> 
         let dbos = instance(run, max_connections, Duration::from_millis(poll_ms));
         let workflow = dbos.register_workflow("approval", approval)?;
         dbos.launch().await?;
-        // A client could only start them through a queue, whose polls would keep the worker busy.
+        // A client could only start them through a queue. Its polls would keep the worker busy.
         let one_by_one = async {
             for number in 0..u64::MAX {
                 let id = number.to_string();
