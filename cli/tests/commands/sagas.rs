@@ -157,8 +157,10 @@ async fn lists_sagas_by_name_and_page() {
     assert_eq!(ids(&["--after", "order-2"]), ["order-3"]);
     let page = world.run(&["list", "--max", "1"]);
     assert!(page.ends_with("For more, add: --after 'order-0'\n"), "{page}");
-    let json = crate::output(&["sagas", "--store", &world.store, "list", "--json", "--max", "1"]);
-    assert_eq!(String::from_utf8_lossy(&json.stderr), "For more, add: --after order-0\n");
+    let newest = ["sagas", "--store", &world.store, "list", "--json", "--max=1", "--newest-first"];
+    let hint = String::from_utf8(crate::output(&newest).stderr).unwrap();
+    let cursor = hint.trim_end().strip_prefix("For more, add: --after ").expect(&hint);
+    assert_eq!(ids(&["--newest-first", "--after", cursor]).len(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
