@@ -84,7 +84,10 @@ async fn a_queue_that_expires_between_two_attempts_is_restored() {
         let between_attempts =
             "select from postrider_broker.sessions where restoring_since is null for update";
         database.execute("begin").await;
-        while database.client.execute(between_attempts, &[]).await.unwrap() == 0 {}
+        while database.client.execute(between_attempts, &[]).await.unwrap() == 0 {
+            // The statement also locks a row that has changed while it waited, which would block the attempt.
+            database.execute("rollback; begin").await;
+        }
         database.execute(&format!("{expiry}; commit")).await;
         let restored = async {
             while !transport.health().missing.is_empty() {

@@ -1,10 +1,15 @@
 //! The real last release runs on a store while today's code migrates it.
 
-use std::{env, process::Stdio, time::Duration};
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::Duration,
+};
 
 use postrider::{ErrorKind, prelude::*, sqlite::rusqlite::types::Value};
 use postrider_compat_forgotten::{Account, Double, Order, Paid, serve};
-use postrider_testkit::wait::{TIMEOUT, eventually_async};
+use postrider_testkit::wait::{TIMEOUT, eventually, eventually_async};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
@@ -95,18 +100,24 @@ impl Watched for Sqlite {
     }
 
     async fn suspend(&self, old: &Old) {
-        let connection = self.connect();
-        connection.busy_timeout(TIMEOUT).unwrap();
-        connection.execute_batch("begin immediate").unwrap();
-        old.signal(Signal::STOP);
-        // The signal reaches its threads a little later.
-        let stat = format!("/proc/{}/task", old.process.id().unwrap());
-        let is_running = |thread: std::io::Result<std::fs::DirEntry>| {
-            let stat = std::fs::read_to_string(thread.unwrap().path().join("stat"));
-            stat.is_ok_and(|it| !it.contains(") T "))
+        let process = Path::new("/proc").join(old.process.id().unwrap().to_string());
+        let texts = |folder: &str, path_of: fn(PathBuf) -> PathBuf| {
+            let entries = fs::read_dir(process.join(folder)).unwrap();
+            entries.filter_map(move |it| fs::read_to_string(path_of(it.unwrap().path())).ok())
         };
-        eventually_async(async || std::fs::read_dir(&stat).unwrap().any(is_running), |it| !it)
-            .await;
+        // Also a writer that only waits for its turn takes a lock for a moment.
+        let has_write_lock = async || {
+            old.signal(Signal::STOP);
+            // The signal reaches its threads a little later.
+            let is_running = || texts("task", |it| it.join("stat")).any(|it| !it.contains(") T "));
+            eventually(is_running, |it| !it).await;
+            let has_lock = texts("fdinfo", |it| it).any(|it| it.contains(" WRITE "));
+            if has_lock {
+                old.signal(Signal::CONT);
+            }
+            has_lock
+        };
+        eventually_async(has_write_lock, |it| !it).await;
     }
 }
 
