@@ -259,6 +259,11 @@ impl Store for PostgresStore {
     }
 
     async fn backlog_up_to(&self, kind: &str, max: u64) -> Result<Vec<Backlog>> {
+        if kind == "outbox" {
+            let rows =
+                self.query("read", search::LIMITED_OUTBOX_COUNT, &[&to_integer(max)]).await?;
+            return Ok(rows.iter().map(backlog).collect());
+        }
         if !search::WAITING_KINDS.contains(&kind) {
             return self.backlog(kind).await;
         }

@@ -121,6 +121,13 @@ pub(crate) fn count(search: &ItemSearch) -> String {
     format!("select tenant, lane, count(*) from ({found}) found group by tenant, lane")
 }
 
+/// Counts the messages of each tenant, up to `$1`.
+pub(crate) const LIMITED_OUTBOX_COUNT: &str = "with recursive tenants(name) as (
+        select min(tenant) from postrider.outbox
+        union all select (select min(tenant) from postrider.outbox where tenant > name) from tenants where name is not null)
+    select name as tenant, '' as lane, (select count(*) from (select from postrider.outbox where tenant = name limit $1) first)
+    from tenants where name is not null";
+
 /// Returns the statement that counts the items of the kind `$1` in each lane, up to `$2`.
 pub(crate) fn limited_count() -> String {
     let waiting = format!("postrider.items where kind || '' = $1 and {WAITING}");

@@ -11,6 +11,13 @@ const WAITING_KINDS: [&str; 3] = ["saga", "postrider.parked_task", "postrider.ta
 const WAITING: &str = "postrider_store_items indexed by postrider_items_waiting where kind = ?1 and owner is null
     and case kind when 'saga' then 1 when 'postrider.parked_task' then 1 when 'postrider.task_dispatch' then 1 else 0 end";
 
+/// Counts the messages of each tenant, up to `?1`.
+const LIMITED_OUTBOX_COUNT: &str = "with recursive tenants(name) as (
+        select min(tenant) from postrider_store_outbox
+        union all select (select min(tenant) from postrider_store_outbox where tenant > name) from tenants where name is not null)
+    select name, '', (select count(*) from (select 1 from postrider_store_outbox where tenant = name limit ?1))
+    from tenants where name is not null";
+
 /// The parameters are the kind, the bounds, the index key and the key of the position, and the maximum.
 pub(crate) fn statement(search: &ItemSearch, encoding: Encoding, columns: &str) -> String {
     let column = format!("key{}", search.index + 1);
@@ -86,6 +93,10 @@ pub(crate) fn backlog_up_to(
     kind: &str,
     max: u64,
 ) -> Result<Vec<Backlog>> {
+    if kind == "outbox" {
+        let mut statement = connection.prepare_cached(LIMITED_OUTBOX_COUNT)?;
+        return statement.query_map([to_integer(max)], lanes::read_backlog)?.collect();
+    }
     // The step to the next tenant relies on the order of UTF-8.
     if !WAITING_KINDS.contains(&kind) || encoding == Encoding::Utf16 {
         return lanes::backlog(connection, kind);

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::leader::lease_kind;
 use crate::store::{
-    Backlog, Lease, OutboxMessage, OutboxQuery, Store, Tenant,
+    Backlog, Counting, Lease, OutboxMessage, OutboxQuery, Store, Tenant,
     kinds::{OUTBOX_RELAY, UNPUBLISHED_MESSAGE},
     outbox_backlog,
 };
@@ -68,7 +68,7 @@ impl OutboxStatus {
             let count = backlogs.iter().map(|backlog| backlog.count).sum::<u64>();
             (count, backlogs.into_iter().map(|backlog| backlog.lane.tenant).collect::<Vec<_>>())
         };
-        let (waiting, tenants) = selected(outbox_backlog(store).await?);
+        let (waiting, tenants) = selected(outbox_backlog(store, Counting::Exact).await?);
         let (unpublished, _) = selected(store.backlog(UNPUBLISHED_MESSAGE).await?);
         let oldest = store.outbox(&OutboxQuery::new(tenants.clone(), 1)).await?.pop();
         let mut has_relay = common.is_some() || !tenants.is_empty();

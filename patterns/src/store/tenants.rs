@@ -124,10 +124,10 @@ impl Tenants {
         self.list_with(super::Counting::Exact).await
     }
 
-    /// `counting` applies to sagas and parked tasks.
+    /// `counting` applies to messages, sagas and parked tasks.
     pub(crate) async fn list_with(&self, counting: super::Counting) -> Result<Vec<TenantInfo>> {
         let mut tenants = BTreeMap::<Tenant, TenantInfo>::new();
-        for Backlog { lane, count } in super::outbox_backlog(&*self.store).await? {
+        for Backlog { lane, count } in super::outbox_backlog(&*self.store, counting).await? {
             tenants.entry(lane.tenant).or_default().messages += count;
         }
         for Backlog { lane, count } in counting.backlog(&*self.store, SAGA).await? {

@@ -132,7 +132,11 @@ async fn a_page_ends_with_the_row_that_reaches_its_limit_of_bytes(database: Data
 async fn limited_counts_show_each_lane(database: Database) {
     let store = database.open().await;
     fill(&*store, &Env::simulated(2)).await;
-    for kind in ["saga", "finished_saga"] {
+    for (tenant, count) in [("", 1), ("a", 9), ("ab", 7)] {
+        let changes = (0..count).fold(Changes::new(), |all, _| all.publish("key", message("body")));
+        commit(&*store, changes.for_tenant(&Tenant::named(tenant))).await;
+    }
+    for kind in ["saga", "finished_saga", "outbox"] {
         for max in [1, 7, 1_000] {
             let counts = [store.backlog_up_to(kind, max).await, store.backlog(kind).await];
             let [found, expected] = counts.map(|lanes| {
