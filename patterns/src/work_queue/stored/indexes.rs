@@ -22,7 +22,7 @@ pub(super) const BY_TYPE: usize = 2;
 pub(super) const BY_TAG: usize = 3;
 pub(super) const BY_QUEUE: usize = 4;
 
-/// The status of a task, with the queued ones in three groups.
+/// The status of a task, with the waiting ones in several groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum State {
@@ -33,6 +33,8 @@ pub(super) enum State {
     /// Any other queued task.
     Waiting = b'w',
     Running = b'r',
+    /// As [`Shifted`](Self::Shifted), after a failed attempt.
+    ShiftedRetry = b'z',
     Retrying = b'e',
     Done = b'd',
     Failed = b'f',
@@ -45,7 +47,7 @@ impl State {
         match status {
             StoredStatus::Queued => &[Self::Waiting, Self::Shifted, Self::Ready],
             StoredStatus::Running => &[Self::Running],
-            StoredStatus::Retrying => &[Self::Retrying],
+            StoredStatus::Retrying => &[Self::Retrying, Self::ShiftedRetry],
             StoredStatus::Done => &[Self::Done],
             StoredStatus::Failed => &[Self::Failed],
             StoredStatus::Cancelled => &[Self::Cancelled],
@@ -76,8 +78,10 @@ pub(super) fn watched(queue: &IndexKey) -> Range {
 impl Record {
     pub(super) fn state(&self) -> State {
         let is_postponed = self.edit.as_ref().is_some_and(|edit| edit.run_at.is_some());
+        let is_shifted = is_postponed || self.parked_until.is_some();
         match self.status {
-            StoredStatus::Queued if is_postponed || self.parked_until.is_some() => State::Shifted,
+            StoredStatus::Queued if is_shifted => State::Shifted,
+            StoredStatus::Retrying if is_shifted => State::ShiftedRetry,
             StoredStatus::Queued if self.is_watched() && self.waits_until().is_none() => {
                 State::Ready
             }

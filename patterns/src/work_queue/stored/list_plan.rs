@@ -161,7 +161,9 @@ async fn few_due_ids(
     query: &TaskQuery,
     states: &[State],
 ) -> Result<Option<BTreeSet<String>>> {
-    if query.due_before.or(query.due_after).is_none() || !states.contains(&State::Waiting) {
+    let may_wait_long =
+        states.iter().any(|state| matches!(state, State::Waiting | State::Retrying));
+    if query.due_before.or(query.due_after).is_none() || !may_wait_long {
         return Ok(None);
     }
     let selected = Range::new(TASK, BY_QUEUE, name_if_given(query.queue.as_deref()));
@@ -170,7 +172,8 @@ async fn few_due_ids(
         let long_waits = watched(&queue).between(query.due_after, query.due_before);
         [long_waits, Range::new(TASK, BY_QUEUE, queue.millis(0))]
     };
-    let others = states.iter().filter(|state| matches!(state, State::Shifted | State::Retrying));
+    let others =
+        states.iter().filter(|state| matches!(state, State::Shifted | State::ShiftedRetry));
     let others = others.map(|state| state.range(BY_STATE, IndexKey::new()));
     let mut ids = BTreeSet::new();
     for range in queues.into_iter().flat_map(of_queue).chain(others).collect::<Vec<_>>() {

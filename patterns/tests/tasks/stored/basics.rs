@@ -348,9 +348,10 @@ async fn lists_the_newest_first(world: &World) {
 
 async fn lists_by_the_next_run_without_reading_later_tasks(world: &World) {
     let setup = Setup::new(world).await;
-    setup.queue.submit_all_with(&jobs(0..11_000), stored().delay(3 * DAY)).await.unwrap();
+    setup.queue.submit_all_with(&jobs(0..11_000), stored().with_delay(3 * DAY)).await.unwrap();
     let mut ids = vec![setup.submit(0).await];
-    ids.extend(setup.queue.submit_all_with(&jobs(0..1), stored().delay(HOUR)).await.unwrap());
+    ids.extend(setup.queue.submit_all_with(&jobs(0..1), stored().with_delay(HOUR)).await.unwrap());
+    ids.sort_by_key(ToString::to_string);
     let soon = TaskQuery::default().with_due_before(setup.store.timestamp() + DAY);
     let page = setup.tasks.list(&soon).await.unwrap();
     assert!(page.tasks.iter().map(|task| &task.id).eq(&ids), "{page:?}");
