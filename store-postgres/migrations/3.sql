@@ -66,6 +66,11 @@ create index items_backlog on postrider.items ((kind || ''), tenant, lane)
     where owner is null and kind || '' in ('saga', 'postrider.parked_task', 'postrider.task_dispatch');
 create index events_category on postrider.events (left(stream, strpos(stream, '/')), position);
 
+-- These events may have fields that a program has removed since.
+insert into postrider.items (kind, key, version, data)
+select 'postrider.unchecked_events', '', 1, convert_to(position::text, 'UTF8')
+from postrider.events order by position desc limit 1;
+
 -- Only Rust can compute the index keys of the stored tasks and sagas. A store does that before it opens, while this item exists.
 insert into postrider.items (kind, key, version, data)
 select 'postrider.upgrade', '', 1, ''
@@ -73,30 +78,30 @@ where exists (select from postrider.items where kind in ('postrider.task', 'saga
 
 -- An instance of 0.1 checks the version of the tables only at its start. It takes this code for an outage, and keeps its
 -- messages.
+--
+-- Each connection of Postrider turns sequential scans off, and so does `commit_all` in the transaction of a user. Hand-written
+-- SQL leaves them on, and is ignored. The server would parse a trigger's `when` again for each statement, which is slower.
 create function postrider.refuse_old_writer() returns trigger language plpgsql as $$
 begin
-    raise object_not_in_prerequisite_state using
-        message = 'This store was migrated to Postrider 0.2, and refuses instances of 0.1. Stop this one, and update its program',
-        hint = 'SQL of your own needs enable_seqscan = on.';
+    if current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off' then
+        raise object_not_in_prerequisite_state using
+            message = 'This store was migrated to Postrider 0.2, and refuses instances of 0.1. Stop this one, and update its program',
+            hint = 'SQL of your own needs enable_seqscan = on.';
+    end if;
+    return null;
 end $$;
 
--- Each connection of Postrider turns sequential scans off, and so does `commit_all` in the transaction of a user. Hand-written
--- SQL leaves them on, so these triggers ignore it.
-create trigger refuse_old_writer before insert or update or delete on postrider.events for each statement
-when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
-execute function postrider.refuse_old_writer();
+create trigger refuse_old_writer before insert or update or delete on postrider.events
+for each statement execute function postrider.refuse_old_writer();
 
-create trigger refuse_old_writer before insert or update or delete on postrider.journal for each statement
-when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
-execute function postrider.refuse_old_writer();
+create trigger refuse_old_writer before insert or update or delete on postrider.journal
+for each statement execute function postrider.refuse_old_writer();
 
-create trigger refuse_old_writer before insert or update or delete on postrider.items for each statement
-when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
-execute function postrider.refuse_old_writer();
+create trigger refuse_old_writer before insert or update or delete on postrider.items
+for each statement execute function postrider.refuse_old_writer();
 
-create trigger refuse_old_writer before insert or update or delete on postrider.outbox for each statement
-when (current_setting('postrider.store_format', true) is distinct from '7' and current_setting('enable_seqscan') = 'off')
-execute function postrider.refuse_old_writer();
+create trigger refuse_old_writer before insert or update or delete on postrider.outbox
+for each statement execute function postrider.refuse_old_writer();
 
 -- Only instances of 0.1 call it with these parameters. Without it, they would fail for a missing function, and not say why.
 create or replace function postrider.commit_group(
@@ -129,11 +134,13 @@ declare
     keys bytea[];
     list text; -- a stream or journal
     next bigint; -- a number in it
+    newest bigint; -- the highest position of all events
+    placed bigint;
 begin
+    -- The loops use no index into their lists, because each turn would then copy the whole list.
     <<changes>>
     begin
-        for i in 0 .. coalesce(jsonb_array_length(changes->'expected_streams'), 0) - 1 loop
-            change := changes->'expected_streams'->i;
+        for change in select jsonb_array_elements(changes->'expected_streams') loop
             next := 1 + coalesce((
                 select version from postrider.events where stream = change->>0 order by version desc limit 1), 0);
             if next <> 1 + (change->>1)::bigint then
@@ -153,17 +160,30 @@ begin
             end if;
         end loop;
 
-        for i in 0 .. coalesce(jsonb_array_length(changes->'events'), 0) - 1 loop
-            change := changes->'events'->i;
+        for change in select jsonb_array_elements(changes->'events') loop
             list := change->>'stream';
             next := change->>'version';
             bytes := decode(change->>'data', 'base64');
+            newest := coalesce((select max(position) from postrider.events), 0);
             insert into postrider.events (stream, version, id, type, type_version, time, data, origin)
             select list, next, (change->>'id')::uuid, change->>'type', (change->>'type_version')::bigint,
                 (change->>'time')::timestamptz, bytes, decode(change->>'origin', 'base64')
             where next = 1 or exists (
                 select from postrider.events last where last.stream = list and last.version = next - 1)
-            on conflict do nothing;
+            on conflict do nothing
+            returning position into placed;
+            -- The sequence can be behind, as after logical replication, and the user of the store may not set it. No projection
+            -- would see an event behind a newer one.
+            if not found or placed <= newest then
+                delete from postrider.events where position = placed;
+                insert into postrider.events (position, stream, version, id, type, type_version, time, data, origin)
+                overriding system value
+                select newest + 1, list, next, (change->>'id')::uuid, change->>'type', (change->>'type_version')::bigint,
+                    (change->>'time')::timestamptz, bytes, decode(change->>'origin', 'base64')
+                where next = 1 or exists (
+                    select from postrider.events last where last.stream = list and last.version = next - 1)
+                on conflict do nothing;
+            end if;
             if not found then
                 conflict := format('the next event of the stream %L has not the version %s', list, next);
                 exit changes;
@@ -171,13 +191,12 @@ begin
             written := true;
         end loop;
 
-        for i in 0 .. coalesce(jsonb_array_length(changes->'erased_streams'), 0) - 1 loop
-            delete from postrider.events where stream = changes->'erased_streams'->>i;
+        for list in select jsonb_array_elements_text(changes->'erased_streams') loop
+            delete from postrider.events where stream = list;
             written := written or found;
         end loop;
 
-        for i in 0 .. coalesce(jsonb_array_length(changes->'appends'), 0) - 1 loop
-            change := changes->'appends'->i;
+        for change in select jsonb_array_elements(changes->'appends') loop
             list := change->>'journal';
             next := change->>'number';
             bytes := decode(change->>'data', 'base64');
@@ -194,16 +213,15 @@ begin
             written := true;
         end loop;
 
-        for i in 0 .. coalesce(jsonb_array_length(changes->'deleted_journals'), 0) - 1 loop
+        for list in select jsonb_array_elements_text(changes->'deleted_journals') loop
             -- Again for entries that another transaction appended while this one waited for it.
             loop
-                delete from postrider.journal where name = changes->'deleted_journals'->>i;
+                delete from postrider.journal where name = list;
                 exit when not found;
                 written := true;
             end loop;
         end loop;
 
-        -- With an index, each turn would copy the whole list.
         for change in select jsonb_array_elements(changes->'items') loop
             keys := array[decode(change->>'key1', 'base64'), decode(change->>'key2', 'base64'),
                 decode(change->>'key3', 'base64'), decode(change->>'key4', 'base64'),
@@ -279,6 +297,7 @@ declare
     count bigint;
     i int;
     has_many_keys boolean;
+    is_behind boolean;
 begin
     if awaited is not null or cardinality(locked_keys) > 0 or cardinality(expected_streams) > 0 then
         held := postrider.lock_group(awaited, wait_ms, locked_keys, cardinality(expected_streams) > 0);
@@ -316,9 +335,17 @@ begin
         if found then
             return null;
         end if;
-        insert into postrider.events (stream, version, id, type, type_version, time, data, origin)
-        select unnest(event_streams), unnest(event_versions), unnest(event_ids), unnest(event_types),
-            unnest(event_type_versions), unnest(event_times), unnest(event_data), unnest(event_origins);
+        -- The subquery does not see the new rows.
+        with new as (
+            insert into postrider.events (stream, version, id, type, type_version, time, data, origin)
+            select unnest(event_streams), unnest(event_versions), unnest(event_ids), unnest(event_types),
+                unnest(event_type_versions), unnest(event_times), unnest(event_data), unnest(event_origins)
+            returning position
+        )
+        select min(position) <= (select max(position) from postrider.events) into is_behind from new;
+        if is_behind then
+            raise sqlstate 'PR409'; -- `apply` places them.
+        end if;
     end if;
 
     if cardinality(continued_journals) > 0 then
@@ -421,6 +448,12 @@ declare
 begin
     -- The connection is the user's, so the format comes with the changes.
     perform set_config('postrider.store_format', coalesce(changes->>'format', ''), true);
+    -- Some pools leave a dropped transaction open, and it would keep the lock of all events.
+    if (changes @? '$.events[*]' or changes @? '$.expected_streams[*]' or changes @? '$.erased_streams[*]')
+        and current_setting('idle_in_transaction_session_timeout') = '0'
+    then
+        perform set_config('idle_in_transaction_session_timeout', '15s', true);
+    end if;
     conflict := (postrider.commit_all(jsonb_build_array(changes)))[1];
     if conflict is not null then
         raise exception using errcode = 'PR409', message = conflict;

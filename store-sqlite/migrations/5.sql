@@ -56,6 +56,11 @@ create index postrider_items_key4 on postrider_store_items (kind, key4, key) whe
 create index postrider_items_key5 on postrider_store_items (kind, key5, key) where key5 is not null;
 create index postrider_events_category on postrider_store_events (substr(stream, 1, instr(stream, '/')), position);
 
+-- These events may have fields that a program has removed since.
+insert into postrider_store_items (kind, key, version, data)
+select 'postrider.unchecked_events', '', 1, cast(cast(position as text) as blob)
+from postrider_store_events order by position desc limit 1;
+
 -- Only Rust can compute the index keys of the stored tasks and sagas. A store does that before it opens, while this item exists.
 insert into postrider_store_items (kind, key, version, data)
 select 'postrider.upgrade', '', 1, x''

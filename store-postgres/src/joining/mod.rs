@@ -128,6 +128,11 @@ impl Refusal {
                            begin a new one";
                 Error::new(ErrorKind::Invalid, "commit", why).with_outage_mark(false)
             }
+            Some(SqlState::IN_FAILED_SQL_TRANSACTION) => {
+                let why = "an earlier statement of the transaction has failed, so PostgreSQL refuses all others; return its error, \
+                           or run it in a savepoint";
+                Error::new(ErrorKind::Invalid, "commit", why).with_outage_mark(false)
+            }
             Some(code) => Failure::Rejected(code, self.message).explain("commit"),
         }
     }

@@ -7,6 +7,7 @@ mod locks;
 mod logs;
 mod own_pooler;
 mod own_server;
+mod positions;
 mod recipes;
 #[cfg(feature = "tls")]
 mod rotation;
