@@ -19,6 +19,7 @@ mod markdown;
 mod nats;
 #[cfg(unix)]
 mod one_file;
+mod own_failures;
 mod pages;
 mod saga_failures;
 mod sealed;

@@ -208,6 +208,9 @@ impl Erase {
         }
         let listed = self.list.as_deref().map(read_list).transpose()?.unwrap_or_default();
         let subjects: BTreeSet<_> = self.subjects.into_iter().chain(listed).collect();
+        if subjects.is_empty() {
+            return Err("the list has no ID, so nothing was erased".into());
+        }
         let mut unknown = Vec::new();
         let mut unerased = Vec::new();
         for subject in &subjects {

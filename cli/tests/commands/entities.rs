@@ -192,8 +192,13 @@ async fn a_rebuild_clears_tables_and_a_removal_leaves_them() {
             Ok(())
         }
     };
-    let totals =
-        Projection::of_tables::<Account, _>("totals", None, post.store().unwrap(), handler);
+    let totals = Projection::of_tables::<Account, _>(
+        "totals",
+        None,
+        "Totals",
+        post.store().unwrap(),
+        handler,
+    );
     let running = totals.unwrap().start().await.unwrap();
     assert_eq!(timeout(TIMEOUT, cleared.recv()).await.unwrap(), Some(true));
     assert!(

@@ -120,7 +120,8 @@ async fn says_what_happens_to_the_tables_of_a_projection() {
     open(&post, 7).await;
     let store = post.store().unwrap();
     let refuse = async |_| Err(HandlerError::invalid("unlucky"));
-    let totals = Projection::of_tables::<Account, _>("totals", None, store, refuse).unwrap();
+    let totals =
+        Projection::of_tables::<Account, _>("totals", None, "Totals", store, refuse).unwrap();
     let running = totals.start().await.unwrap();
     assert!(!site.wait_for("/projections", "unlucky").await.text().contains("Show rows"));
     running.stop(Duration::from_secs(60)).await;

@@ -24,9 +24,16 @@ pub(super) struct Booking {
     pub(super) number: usize,
     pub(super) account: usize,
     pub(super) kind: Kind,
+    /// The field that the release with refunds adds to some deposits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_fee: bool,
 }
 
 impl Booking {
+    pub(super) const fn new(number: usize, account: usize, kind: Kind) -> Self {
+        Self { number, account, kind, has_fee: false }
+    }
+
     /// Returns `None` for Postrider's own events.
     pub(super) fn of(event: &StoredEvent) -> Option<Self> {
         let is_booking = event.stream.starts_with("account/");
@@ -37,6 +44,15 @@ impl Booking {
 #[derive(Serialize, Deserialize, Event)]
 #[event("account.deposited")]
 struct Deposited(Booking);
+
+/// A deposit as the release without refunds reads it.
+#[derive(Serialize, Deserialize, Event)]
+#[event("account.deposited")]
+struct WithoutFee {
+    number: usize,
+    account: usize,
+    kind: Kind,
+}
 
 #[derive(Serialize, Deserialize, Event)]
 #[event("account.withdrawn")]
@@ -86,6 +102,10 @@ impl<const WITHDRAWALS: bool, const REFUNDS: bool> EventSet for Known<WITHDRAWAL
         if !Self::TYPES.contains(&event.event_type()) {
             return Ok(None);
         }
+        if !REFUNDS && event.event_type() == WithoutFee::TYPE {
+            return Ok(WithoutFee::decode(event)?
+                .map(|it| Self::new(Booking::new(it.number, it.account, it.kind))));
+        }
         Ok(AnyEvent::decode(event)?.map(Self))
     }
 
@@ -111,14 +131,14 @@ impl Row {
 
 /// The state of an account in one release.
 pub(super) trait Fields:
-    Default + Serialize + DeserializeOwned + Send + Sync + 'static
+    Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
 {
     fn add(&mut self, number: usize);
 
     fn row(&self) -> Row;
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct OldFields {
     bookings: Vec<usize>,
 }
@@ -133,7 +153,7 @@ impl Fields for OldFields {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct NewFields {
     bookings: Vec<usize>,
     #[serde(default)]
@@ -152,7 +172,7 @@ impl Fields for NewFields {
 }
 
 /// All releases have the same `SNAPSHOT_VERSION`.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Account<F, const REFUNDS: bool>(pub(super) F);
 

@@ -24,7 +24,7 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, caller: 
     let has_refunds = world.plan.adds_refunds && world.server_releases().contains(&true);
     let kind =
         if caller.kind == Kind::Refund && !has_refunds { Kind::Deposit } else { caller.kind };
-    let booking = Booking { number, account: caller.account, kind };
+    let booking = Booking::new(number, caller.account, kind);
     let sent = Sent { booking, span: world.now()..Duration::MAX, replies: Vec::new() };
     world.ledger().commands.insert(number, sent);
     for pause in [Duration::ZERO].into_iter().chain(caller.returns_after) {

@@ -60,9 +60,6 @@ pub(super) const SITUATIONS: [&str; 15] = [
 /// Of calls after the faults.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cache learns of the end of an outage from its next read, which follows a pause of up to 2 seconds.
-const CACHE_RECOVERY: Duration = Duration::from_secs(3);
-
 /// Returns the stored bookings in their order, each with the version of its account.
 async fn log(world: &World) -> Vec<(Booking, u64)> {
     let events = world.site.store().events(&EventQuery::all(10_000)).await.expect("a store");
@@ -267,11 +264,9 @@ pub(super) fn judge_own_command(
 ) {
     let span = began..world.now();
     let is_deployed = world.is_deployed();
-    let follows_outage =
-        world.has_fault(&[Fault::StoreOutage], &(began.saturating_sub(CACHE_RECOVERY)..span.end));
     let mut ledger = world.ledger();
     let sent = &ledger.commands[&number];
-    if ledger.erasures_of(sent).next().is_some() || (way.is_cached && follows_outage) {
+    if ledger.erasures_of(sent).next().is_some() {
         return;
     }
     match way.source {

@@ -12,17 +12,12 @@ use super::{Checked, Codec};
 
 /// Returns bytes that differ for different values. Equal hash maps and sets may differ too.
 pub(crate) fn exact_bytes<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, Error> {
-    Exact::encode(&Checked::new(value, Codec::MessagePack), false)
-}
-
-/// Whether two values are equal apart from the order of lists and maps. Serde reports a hash set as a list.
-pub(crate) fn have_same_contents<T: Serialize>(one: &T, other: &T) -> Result<bool, Error> {
-    Ok(Exact::encode(one, true)? == Exact::encode(other, true)?)
+    Exact::of(&Checked::new(value, Codec::MessagePack)).map(|exact| exact.bytes)
 }
 
 /// Returns the names of the fields that `skip_serializing_if` leaves out of a value, at any depth.
 pub(crate) fn skipped_fields<T: Serialize>(value: &T) -> Result<BTreeSet<&'static str>, Error> {
-    Exact::of(value, false).map(|exact| exact.skipped)
+    Exact::of(value).map(|exact| exact.skipped)
 }
 
 /// Precedes each value, so that no encoding begins with another one.
@@ -56,17 +51,12 @@ enum Tag {
 
 struct Exact {
     bytes: Vec<u8>,
-    sorts: bool,
     skipped: BTreeSet<&'static str>,
 }
 
 impl Exact {
-    fn encode<T: Serialize + ?Sized>(value: &T, sorts: bool) -> Result<Vec<u8>, Error> {
-        Self::of(value, sorts).map(|exact| exact.bytes)
-    }
-
-    fn of<T: Serialize + ?Sized>(value: &T, sorts: bool) -> Result<Self, Error> {
-        let mut to = Self { bytes: Vec::with_capacity(128), sorts, skipped: BTreeSet::new() };
+    fn of<T: Serialize + ?Sized>(value: &T) -> Result<Self, Error> {
+        let mut to = Self { bytes: Vec::with_capacity(128), skipped: BTreeSet::new() };
         value.serialize(&mut to)?;
         Ok(to)
     }
@@ -87,8 +77,7 @@ impl Exact {
     }
 
     fn begin(&mut self, tag: Tag) -> Compound<'_> {
-        let sorts = self.sorts && matches!(tag, Tag::List | Tag::Map);
-        Compound { to: self.write(tag, &[]), starts: sorts.then(Vec::new) }
+        Compound { to: self.write(tag, &[]) }
     }
 }
 
@@ -226,25 +215,15 @@ impl<'a> Serializer for &'a mut Exact {
 
 struct Compound<'a> {
     to: &'a mut Exact,
-    /// Where each item begins, if the items are sorted.
-    starts: Option<Vec<usize>>,
 }
 
 impl Compound<'_> {
     fn item<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        if let Some(starts) = &mut self.starts {
-            starts.push(self.to.bytes.len());
-        }
         value.serialize(&mut *self.to)
     }
 
     fn finish(self) {
-        let bytes = &mut self.to.bytes;
-        let starts = self.starts.unwrap_or_default().into_iter();
-        let mut items: Vec<_> = starts.rev().map(|start| bytes.split_off(start)).collect();
-        items.sort_unstable();
-        bytes.extend(items.into_iter().flatten());
-        bytes.push(Tag::End as u8);
+        self.to.bytes.push(Tag::End as u8);
     }
 }
 
@@ -292,7 +271,6 @@ impl ser::SerializeMap for Compound<'_> {
         self.item(key)
     }
 
-    /// The value is sorted together with its key.
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
         value.serialize(&mut *self.to)
     }
@@ -305,7 +283,7 @@ impl ser::SerializeMap for Compound<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, HashMap, HashSet};
+    use std::collections::HashSet;
 
     use super::*;
 
@@ -329,16 +307,5 @@ mod tests {
         ];
         let count = all.len();
         assert_eq!(HashSet::from(all.map(Result::unwrap)).len(), count);
-    }
-
-    #[test]
-    fn only_the_order_of_lists_and_maps_is_no_content() {
-        let sets = || (0..50).map(|key| (key, (0..key).collect())).collect();
-        let (one, other): (HashMap<u8, HashSet<u8>>, _) = (sets(), sets());
-        assert!(have_same_contents(&one, &other).unwrap());
-        assert!(!have_same_contents(&(1, 2), &(2, 1)).unwrap());
-        assert!(!have_same_contents(&vec![1, 1, 2], &vec![1, 2, 2]).unwrap());
-        let [one, other] = [[(1, 2), (3, 4)], [(1, 4), (3, 2)]].map(BTreeMap::from);
-        assert!(!have_same_contents(&one, &other).unwrap());
     }
 }

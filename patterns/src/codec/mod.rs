@@ -37,6 +37,7 @@ mod foreign;
 pub(crate) mod json_text;
 pub(crate) mod json_tree;
 mod layout;
+pub(crate) mod lost_fields;
 pub(crate) mod notation;
 pub(crate) mod numbers;
 mod opaque;
@@ -72,7 +73,7 @@ pub(crate) use self::opaque::Opaque;
 #[cfg(feature = "protobuf")]
 pub use self::protobuf::Protobuf;
 #[doc(hidden)]
-pub use self::sealed::SealedContent;
+pub use self::sealed::{SealedContent, keeping_plain};
 pub(crate) use self::{
     body::{Body, Enclosed},
     checked::{to_json_value, to_lossy_json_value},
@@ -169,6 +170,7 @@ impl Codec {
         limits: Limits,
     ) -> Result<Bytes, CodecError> {
         let value = &Checked::new(value, self);
+        let _refusing = sealed::refuse_plain();
         let body = match self {
             Self::MessagePack => encode_msgpack(value)?,
             Self::Json => serde_json::to_vec(value)

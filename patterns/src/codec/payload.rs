@@ -13,6 +13,8 @@ pub(crate) struct Payload<'a> {
     limits: Limits,
     /// Whether a decoder has taken it out of the received body.
     is_decoded: bool,
+    /// Whether it is a stored event, of which the type must read each field.
+    is_exact: bool,
 }
 
 impl<'a> Payload<'a> {
@@ -26,15 +28,24 @@ impl<'a> Payload<'a> {
         body: &'a [u8],
         limits: Limits,
     ) -> Self {
-        Self { content_type, body, layout: None, limits, is_decoded: false }
+        Self { content_type, body, layout: None, limits, is_decoded: false, is_exact: false }
     }
 
     pub(crate) fn decoded(data: &'a Body, limits: Limits) -> Self {
         Self { is_decoded: true, ..Self::alone(Some(&data.content_type), &data.bytes, limits) }
     }
 
+    pub(crate) const fn exact(self) -> Self {
+        Self { is_exact: true, ..self }
+    }
+
+    /// Returns the JSON if its type must read each field.
+    pub(crate) fn exact_json(self) -> Option<&'a [u8]> {
+        self.is_exact.then_some(self.body)
+    }
+
     pub(crate) fn read<T: DeserializeOwned>(self) -> Result<T, CodecError> {
-        let Self { content_type, body, layout, limits, is_decoded } = self;
+        let Self { content_type, body, layout, limits, is_decoded, .. } = self;
         match (Codec::find(content_type, body), layout) {
             (Some(codec), Some(layout)) => layout.read(codec, limits, body),
             (Some(codec), None) if is_decoded => field_error::read(codec, body, limits),

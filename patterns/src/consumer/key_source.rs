@@ -59,6 +59,8 @@ pub(crate) struct Format {
     pub(crate) codec: Codec,
     pub(crate) limits: Limits,
     pub(crate) version: u32,
+    /// Set for a command with an entity.
+    pub(crate) entity_type: Option<&'static str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

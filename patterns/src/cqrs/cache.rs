@@ -149,7 +149,7 @@ impl QueryCache {
     }
 
     /// Returns stored answers without reading the store. An answer may then lack a commit of this process for some
-    /// milliseconds, or for [`Store::poll_interval`] if its wake-up is lost. Default: each query reads the store.
+    /// milliseconds, or for [`Store::poll_interval`] if its wake-up is lost. Default: each query reads the store, and fails while that is unavailable.
     #[must_use]
     pub const fn allow_stale(mut self) -> Self {
         self.allows_stale = true;
@@ -223,7 +223,11 @@ impl QueryCache {
     {
         let key = (TypeId::of::<Q>(), exact_bytes(query)?);
         if !self.allows_stale {
-            self.changes.catch_up().await;
+            tokio::select! {
+                biased;
+                caught_up = self.changes.catch_up() => caught_up?,
+                error = query_scope::deadline_passed("the store has not answered before the deadline") => return Err(error.into()),
+            }
         }
         let now = self.env.now();
         if let Some(answer) = self.answers.get(&key).filter(|answer| self.is_current(answer, now))

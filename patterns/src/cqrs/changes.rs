@@ -20,6 +20,7 @@ use uuid::Uuid;
 
 use crate::{
     background::{self, Backoff},
+    error::HandlerError,
     store::{
         Board, EventQuery, Item, OutlookQuery, Reporter, Store, StoredEvent, Topics,
         kinds::{ERASURE, LAST_REBUILD},
@@ -36,16 +37,13 @@ const MAX_PAGES: u32 = 4;
 
 const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
-/// A store that takes longer for one read counts as unavailable, so that stored answers outlast its outage.
-const MAX_READ_WAIT: Duration = Duration::from_secs(2);
-
 /// How far the follower is with its reads, which have increasing numbers.
 #[derive(Debug, Default)]
 struct Reads {
     /// The last one that has reached the end of the log, or has failed.
     ended: u64,
-    /// Whether a query has waited in vain since the last success.
-    is_slow: bool,
+    /// Why that one has failed.
+    failure: Option<HandlerError>,
 }
 
 /// The positions of the last events of all streams.
@@ -85,22 +83,14 @@ impl StreamChanges {
         Ok((changes, task))
     }
 
-    /// Waits until all events are recorded that were committed before this call, unless the store is unavailable. Concurrent
-    /// callers share one read.
-    pub(super) async fn catch_up(&self) {
+    /// Waits until all events are recorded that were committed before this call. Concurrent callers share one read, and its error.
+    pub(super) async fn catch_up(&self) -> Result<(), HandlerError> {
         // The read that is under way may have begun before the caller's commit.
         let wanted = self.begun.load(Ordering::SeqCst) + 1;
         self.read_wanted.notify_one();
         let mut reads = self.reads.subscribe();
-        let must_wait = |reads: &Reads| reads.ended < wanted && !reads.is_slow;
-        while must_wait(&reads.borrow_and_update()) {
-            if timeout(MAX_READ_WAIT, reads.changed()).await.is_err() {
-                self.reads.send_modify(|reads| reads.is_slow = reads.ended < wanted);
-                tracing::warn!(
-                    "the store is slow; cached answers may be outdated until it answers"
-                );
-            }
-        }
+        let failure = reads.wait_for(|reads| reads.ended >= wanted).await?.failure.clone();
+        failure.map_or(Ok(()), Err)
     }
 
     /// Returns the slot of a stream, or of all streams with a prefix that ends with a slash.
@@ -219,19 +209,19 @@ async fn follow(store: Arc<dyn Store>, changes: Arc<StreamChanges>, mut last: La
             read_page(&*store, &changes, &mut last).await
         };
         has_failed = read.is_err();
+        let failure = read.as_ref().err().map(|error| HandlerError::outage(error.to_string()));
         let Some(has_more) = reporter.check(read) else {
-            changes.reads.send_modify(|reads| reads.ended = number);
+            changes.reads.send_replace(Reads { ended: number, failure });
             let _elapsed = timeout(backoff.next_delay(), changes.read_wanted.notified()).await;
             continue;
         };
         backoff = STORE_BACKOFF;
         if has_more {
             full_pages += 1;
-            changes.reads.send_modify(|reads| reads.is_slow = false);
             continue;
         }
         full_pages = 0;
-        changes.reads.send_replace(Reads { ended: number, is_slow: false });
+        changes.reads.send_replace(Reads { ended: number, failure: None });
         let seen = [last.position()..=last.position(), known(last.rebuild.as_ref())];
         tokio::select! {
                     biased;

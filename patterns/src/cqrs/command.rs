@@ -76,6 +76,9 @@ impl CommandBus {
         mut options: CallOptions,
     ) -> Result<C::Reply, RpcError> {
         options.idempotent.get_or_insert(C::IDEMPOTENT);
+        if let Some(entity_type) = C::ENTITY_TYPE {
+            options.headers.set(headers::ENTITY_TYPE, entity_type);
+        }
         let options = options.with_version(C::PARAMS_VERSION);
         self.send_named(C::METHOD, aggregate_id, command, metadata, options).await
     }

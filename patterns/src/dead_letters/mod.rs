@@ -103,7 +103,7 @@ pub use self::{
 pub(crate) use self::{
     drain::{MAX_BLOCKING_LETTERS, drain_request, is_drain_request, listed_keys},
     edit::{dropped_between, merged_with},
-    stored_task::REDRIVE_NOTICE,
+    stored_task::{DISCARD_NOTICE, REDRIVE_NOTICE},
 };
 use self::{
     observer::Observer,
@@ -350,12 +350,21 @@ impl DeadLetters {
     /// As [`peek`](Self::peek), and [`ErrorKind::Unavailable`] if another reader holds originals.
     pub async fn discard(&self, filter: &DeadLetterFilter) -> Result<DeadLetterReport> {
         let (has_originals, mut ids) = (self.has_originals().await?, BTreeSet::new());
+        let mut notices = Vec::new();
         let note = |dead: &DeadMessage| {
+            notices
+                .extend(stored_task::discard_notice(dead.message()).filter(|_| !self.is_originals));
             if has_originals {
                 ids.extend(dead.message().message_id.as_deref().map(str::to_owned));
             }
         };
         let report = self.remove(Extent::WholeQueue, filter, note).await?;
+        if !notices.is_empty() {
+            let publisher = self.transport.publisher(PublisherOptions::default()).await?;
+            for notice in notices {
+                stored_task::announce(&*publisher, &self.source_queue, notice).await;
+            }
+        }
         self.discard_originals(ids)
             .await
             .map_err(|error| error.with_context("discarded", report.done.to_string()))?;

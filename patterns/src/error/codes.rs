@@ -80,6 +80,12 @@ pub const SAGA_ENDED: &str = "SAGA_ENDED";
 pub const NOT_CONFIGURED: &str = "NOT_CONFIGURED";
 /// An idempotency key was used before, for another target or with another input.
 pub const KEY_REUSED: &str = "KEY_REUSED";
+/// The entity of a command was erased after that command, and so was its reply.
+pub const ERASED: &str = "ERASED";
+/// The function of `decide_in` has violated a constraint of a table.
+pub const CONSTRAINT_VIOLATED: &str = "CONSTRAINT_VIOLATED";
+/// The function `clear` of a projection has failed.
+pub const NOT_CLEARED: &str = "NOT_CLEARED";
 /// Another saga has the same ID.
 pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 

@@ -34,6 +34,7 @@
 //! assert_eq!(parse("x").unwrap_err().class(), ErrorClass::Internal);
 //! ```
 
+mod answer;
 mod class;
 pub mod codes;
 mod domain;
@@ -50,6 +51,13 @@ pub mod stream_codes;
 pub(crate) mod task;
 mod text;
 
+pub(crate) use self::{
+    answer::is_answer,
+    earlier_runs::EarlierRuns,
+    fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
+    saga::SagaEnded,
+    text::{shorten, truncate},
+};
 pub use self::{
     class::{ErrorClass, UnknownClass},
     domain::{DomainError, RejectionDetail},
@@ -58,10 +66,4 @@ pub use self::{
     rpc::RpcError,
     saga::{SagaError, SagaProblem},
     stream::StreamError,
-};
-pub(crate) use self::{
-    earlier_runs::EarlierRuns,
-    fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
-    saga::SagaEnded,
-    text::{shorten, truncate},
 };

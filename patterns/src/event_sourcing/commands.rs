@@ -6,13 +6,13 @@ use postrider_core::{Error, Escaped};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Aggregate, Entity, Repository, repository::LoadError};
+use super::{Aggregate, Entity, Repository, recorded::LoadError};
 use crate::{
     background::Conflicts,
     consumer::Context,
     error::{ErrorClass, HandlerError},
     message::headers,
-    store::{EventQuery, MAX_KEY_BYTES},
+    store::{EventQuery, check_entity_id},
 };
 
 /// A command in a line waits for another release for this fraction of the time in which its entity has stood still, within these limits.
@@ -40,8 +40,8 @@ impl<A: Aggregate> Repository<A> {
         decide: impl Fn(&mut Entity<A>) -> Result<T, HandlerError>,
     ) -> Result<T, HandlerError> {
         let decide = &decide;
-        let attempt = |mut entity| async move {
-            let reply = decide(&mut entity)?;
+        let attempt = |entity| async move {
+            let (entity, reply) = self.decide_on(entity, decide)?;
             match self.save_with_reply(context, entity, reply).await {
                 Err(error) if error.class() == ErrorClass::Conflict => Ok(Attempt::Conflict(error)),
                 saved => saved.map(Attempt::Done),
@@ -65,18 +65,12 @@ impl<A: Aggregate> Repository<A> {
         attempt: impl Fn(Entity<A>) -> F,
     ) -> Result<T, HandlerError> {
         let id = context.command()?.aggregate_id;
-        if id.is_empty() {
-            return Err(HandlerError::invalid("the ID of the entity is empty"));
-        }
-        // A store could report this while it loads, which would look like a fault of the service.
-        if A::stream(&id).len() > MAX_KEY_BYTES || id.contains('\0') {
-            return Err(HandlerError::invalid("the ID of the entity is too long, or contains NUL"));
-        }
+        check_entity_id(A::TYPE, &id)?;
         let _turn = while_wanted(context, self.take_turn(&id)).await?;
         let mut conflicts = Conflicts::new();
         let mut last_version = None;
         loop {
-            let entity = match self.try_load(&id).await {
+            let entity = match self.load_in_turn(&id).await {
                 Ok(entity) => entity,
                 Err(LoadError::Undecodable(error)) => {
                     let refusal = refusal(command_type, &error);
@@ -105,11 +99,8 @@ impl<A: Aggregate> Repository<A> {
     /// Returns how long a refused command waits for another release. `None` unless it holds up a line.
     async fn wait_in_line(&self, context: &Context, id: &str) -> Result<Option<Duration>, Error> {
         let message = context.message();
-        // As a dead letter, it would let the later commands of its line pass. A redriven one has left its line, which would
-        // not report its wait.
-        if message.headers.get(headers::LINE).is_none()
-            || message.headers.get(headers::REDRIVES).is_some()
-        {
+        // As a dead letter, it would hold its line until an operator redrives it.
+        if message.headers.get(headers::LINE).is_none() {
             return Ok(None);
         }
         let newest =

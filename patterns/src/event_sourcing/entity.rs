@@ -1,18 +1,14 @@
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{fmt, ops::Deref};
 
 use chrono::{DateTime, SubsecRound, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use uuid::Uuid;
 
-use super::{
-    Aggregate,
-    recorded::{check_decodable, decode},
-};
+use super::{Aggregate, recorded::check_decodable};
 use crate::{
     codec::CodecError,
     pubsub::EventSet,
     store::{EventRecord, StoredEvent},
-    version::Tolerance,
 };
 
 /// An [`Aggregate`] with its ID, its version, and events that are not saved yet. It dereferences to the aggregate.
@@ -24,11 +20,12 @@ pub struct Entity<A: Aggregate> {
     uncommitted: Vec<A::Event>,
     /// The ID and time of each uncommitted event.
     stamps: Vec<(Uuid, DateTime<Utc>)>,
-    env: Env,
+    pub(super) env: Env,
+    /// The ID of the event with the saved version. After an erasure, another event can have that version.
+    pub(super) last_event: Option<Uuid>,
     /// Whether the store has a snapshot that could not be used.
     pub(super) has_outdated_snapshot: bool,
-    /// Whether it has applied an event of an unknown version, or has begun with the snapshot of another type. Another release
-    /// must not trust such a state.
+    /// Whether it has applied an event of an unknown version. Another release must not trust such a state.
     pub(super) is_guessed: bool,
 }
 
@@ -54,6 +51,7 @@ impl<A: Aggregate> Entity<A> {
             uncommitted,
             stamps,
             env,
+            last_event: None,
             has_outdated_snapshot: false,
             is_guessed: false,
         }
@@ -104,15 +102,10 @@ impl<A: Aggregate> Entity<A> {
     }
 
     /// Applies a stored event.
-    pub(super) fn replay_record(
-        &mut self,
-        stored: &StoredEvent,
-        tolerance: &Arc<Tolerance>,
-    ) -> Result<()> {
-        let event: A::Event = decode(stored, tolerance)?;
+    pub(super) fn replay_record(&mut self, stored: &StoredEvent, event: &A::Event) {
         self.is_guessed |= stored.type_version > event.variant().version();
-        self.replay(&event);
-        Ok(())
+        self.last_event = Some(stored.id);
+        self.replay(event);
     }
 
     /// Encodes the uncommitted events, and checks that they can be decoded.
@@ -138,6 +131,7 @@ impl<A: Aggregate> Entity<A> {
 
     pub(super) fn mark_saved(&mut self) {
         self.saved_version = self.version();
+        self.last_event = self.stamps.last().map(|(id, _)| *id).or(self.last_event);
         self.uncommitted.clear();
         self.stamps.clear();
         self.has_outdated_snapshot = false;

@@ -12,11 +12,14 @@ use super::{
 };
 use crate::{
     background::Conflicts,
+    idempotency::erasure::erase_replies,
+    message::entity_hash,
+    rpc::owners::commands_of,
     store::{
         Changes, EventRecord, ItemChange,
         kinds::{ERASURE, SNAPSHOT, VIEW},
     },
-    work_queue::waiting_commands,
+    work_queue::CommandErasure,
 };
 
 impl<A: Aggregate> Repository<A> {
@@ -34,10 +37,12 @@ impl<A: Aggregate> Repository<A> {
     ///   added to the log and does not identify the entity.
     /// - A writer that has loaded the entity before fails with a conflict. The ID can be used again, from version 1. Do so
     ///   only after such writers have ended, because conflicts are detected by the version alone.
-    /// - Commands that are on their way still run, and can create the entity again. It logs a warning with the task IDs of up to
-    ///   100 kept commands that wait in its line. It cannot find unordered ones.
-    /// - Messages in the outbox or the broker, stored replies, journals of sagas, and items of
-    ///   [`with_changes`](Self::with_changes) remain. So do backups, and free pages of the database.
+    /// - Its unfinished kept commands are cancelled, except for one whose handler calls this through `Postrider::entities`. The records
+    ///   and stored replies of its commands lose their data. A repeat has no effect, and fails with the code
+    ///   [`ERASED`](crate::error::codes::ERASED). Running workers discard its dead letters within a minute.
+    /// - A command that is sent later creates a new entity with this ID.
+    /// - Published messages, journals of sagas, and items of [`with_changes`](Self::with_changes) remain. So do backups, and free
+    ///   pages of the database.
     ///
     /// If the rows depend on the state, load the entity, and add its [`changes`](Self::changes) to `also`. The erasure then
     /// fails if it has changed since.
@@ -58,9 +63,16 @@ impl<A: Aggregate> Repository<A> {
         let behind =
             Projection::wait_for_all(&self.store, self.position(id).await?, &informed).await?;
 
-        let commands = waiting_commands(&*self.store, A::TYPE, id).await?;
+        let caller = self.author.as_ref().and_then(|author| author.cause.as_ref()?.message_id());
+        let mut commands = CommandErasure::new(&self.store, A::TYPE, id, caller);
+        self.erase_commands(id, &mut commands).await?;
+        let names = commands_of(&*self.store, A::TYPE).await?;
+        let changes = changes.and(commands.discards(&names).await?);
         let changes = changes.erase_stream(&*stream);
         let mut notified = self.commit_erasure(id, changes, &definitions).await?;
+        // Those that have ended since the first pass.
+        self.erase_commands(id, &mut commands).await?;
+
         // A projection that has just started may have read the events.
         let mut started = Definition::read_all(&*self.store).await?;
         started.retain(|name, definition| {
@@ -71,12 +83,6 @@ impl<A: Aggregate> Repository<A> {
         }
 
         // The ID may be personal data.
-        if !commands.is_empty() {
-            tracing::warn!(
-                entity_type = A::TYPE, tasks = ?commands,
-                "entity erased, but kept commands wait for it and can create it again; cancel these tasks in this order, and erase it again"
-            );
-        }
         if !behind.is_empty() {
             tracing::warn!(
                 entity_type = A::TYPE, projections = ?behind,
@@ -91,6 +97,11 @@ impl<A: Aggregate> Repository<A> {
             );
         }
         Ok(())
+    }
+
+    async fn erase_commands(&self, id: &str, commands: &mut CommandErasure<'_>) -> Result<()> {
+        Box::pin(commands.run()).await?;
+        erase_replies(&*self.store, entity_hash(A::TYPE, id)).await
     }
 
     /// Commits changes together with what these projections need. Returns those that have received a notice.

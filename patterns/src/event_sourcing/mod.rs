@@ -64,6 +64,7 @@ mod origin;
 mod page;
 mod projection;
 mod publishing;
+mod recent;
 mod recorded;
 mod repository;
 mod rows;

@@ -7,7 +7,7 @@ use postrider_core::{HeaderValue, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Aggregate, Recorded, Repository, recorded::decode as decode_event};
+use super::{Aggregate, Recorded, Repository, recorded::Decoder};
 use crate::{
     consumer::Context,
     message::headers,
@@ -124,12 +124,13 @@ impl<A: Aggregate> Repository<A> {
         max: usize,
     ) -> Result<Vec<HistoryEntry<A::Event>>> {
         let events = events_with_origins(&*self.store, &A::stream(id), after, max).await?;
-        let entries = events.into_iter().map(|mut stored| {
+        let mut decoder = Decoder::new(&*self.store, &self.tolerance);
+        let mut entries = Vec::with_capacity(events.len());
+        for mut stored in events {
             let origin = Origin::of(&stored)?;
             stored.record.origin = None;
-            let event = decode_event(&stored, &self.tolerance)?;
-            Ok(HistoryEntry { recorded: Recorded { event, stored }, origin })
-        });
-        entries.collect()
+            entries.push(HistoryEntry { recorded: decoder.recorded(stored).await?, origin });
+        }
+        Ok(entries)
     }
 }

@@ -3,8 +3,8 @@ use std::{ops::Deref, sync::Arc};
 use postrider_core::{Error, ErrorKind, Result};
 
 use crate::{
-    pubsub::{EventSet, RawEvent, has_type},
-    store::{EventRecord, StoredEvent},
+    pubsub::{EventSet, RawEvent},
+    store::{EventRecord, Store, StoredEvent, kinds::UNCHECKED_EVENTS},
     version::Tolerance,
 };
 
@@ -18,20 +18,64 @@ pub struct Recorded<E> {
     pub stored: StoredEvent,
 }
 
-impl<E: EventSet> Recorded<E> {
-    /// Returns `None` if the event belongs to another set.
-    pub(super) fn decode(stored: StoredEvent, tolerance: &Arc<Tolerance>) -> Result<Option<Self>> {
-        if !has_type::<E>(&stored.event_type) {
-            return Ok(None);
+/// Why stored events were not read.
+pub(super) enum LoadError {
+    /// This release cannot decode one of them. Another one may.
+    Undecodable(Error),
+    Store(Error),
+}
+
+impl LoadError {
+    // With a second `From` for `Error`, the compiler could no longer infer the error of some async blocks, also those of users.
+    pub(super) fn into_error(self) -> Error {
+        let (Self::Undecodable(error) | Self::Store(error)) = self;
+        error
+    }
+}
+
+/// Decodes the events of one read.
+pub(super) struct Decoder<'a> {
+    store: &'a dyn Store,
+    tolerance: &'a Arc<Tolerance>,
+    /// The position up to which events may have unknown fields. It is read only after a failure.
+    unchecked_until: Option<u64>,
+}
+
+impl<'a> Decoder<'a> {
+    pub(super) const fn new(store: &'a dyn Store, tolerance: &'a Arc<Tolerance>) -> Self {
+        Self { store, tolerance, unchecked_until: None }
+    }
+
+    /// Decodes an event that belongs to the set.
+    pub(super) async fn decode<E: EventSet>(
+        &mut self,
+        stored: &StoredEvent,
+    ) -> Result<E, LoadError> {
+        loop {
+            let is_exact = stored.position > self.unchecked_until.unwrap_or(0);
+            match decode(stored, self.tolerance, is_exact) {
+                Err(_) if self.unchecked_until.is_none() => {}
+                decoded => return decoded.map_err(LoadError::Undecodable),
+            }
+            let item = self.store.item(UNCHECKED_EVENTS, "").await.map_err(LoadError::Store)?;
+            let position = item.and_then(|item| serde_json::from_slice(&item.data).ok());
+            self.unchecked_until = Some(position.unwrap_or(0));
         }
-        decode(&stored, tolerance).map(|event| Some(Self { event, stored }))
+    }
+
+    pub(super) async fn recorded<E: EventSet>(
+        &mut self,
+        stored: StoredEvent,
+    ) -> Result<Recorded<E>> {
+        let event = self.decode(&stored).await.map_err(LoadError::into_error)?;
+        Ok(Recorded { event, stored })
     }
 }
 
 /// Checks that a new event can be decoded when its entity is loaded.
 pub(super) fn check_decodable<E: EventSet>(record: &EventRecord) -> Result<()> {
     let refused = |reason| Error::new(ErrorKind::Invalid, "save", reason);
-    let refusal = match E::decode(&RawEvent::stored(record)) {
+    let refusal = match E::decode(&RawEvent::stored(record, true)) {
         Ok(Some(_)) => return Ok(()),
         Ok(None) => refused(
             "the event could not be loaded again, because EventSet::decode returns None for it; decode its type and version",
@@ -44,14 +88,14 @@ pub(super) fn check_decodable<E: EventSet>(record: &EventRecord) -> Result<()> {
     Err(with_type(with_place(refusal, record), record))
 }
 
-/// Decodes an event that belongs to the set.
-///
-/// # Errors
-///
-/// [`ErrorKind::Invalid`] with the place of the event.
-pub(super) fn decode<E: EventSet>(stored: &StoredEvent, tolerance: &Arc<Tolerance>) -> Result<E> {
+/// Fails with [`ErrorKind::Invalid`] and the place of the event.
+fn decode<E: EventSet>(
+    stored: &StoredEvent,
+    tolerance: &Arc<Tolerance>,
+    is_exact: bool,
+) -> Result<E> {
     let failed = |reason| Error::new(ErrorKind::Invalid, "load", reason);
-    let failure = match RawEvent::stored(stored).into_set(tolerance) {
+    let failure = match RawEvent::stored(stored, is_exact).into_set(tolerance) {
         Ok(Some(event)) => return Ok(event),
         Ok(None) => failed(
             "EventSet::decode returned None for a stored event; decode all types that were ever saved",

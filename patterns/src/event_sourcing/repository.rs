@@ -1,6 +1,6 @@
 use std::{fmt, sync::Arc};
 
-use postrider_core::{Env, Error, ErrorKind, Escaped, Result};
+use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -8,7 +8,9 @@ use super::{
     Aggregate, ConcurrencyError, Entity,
     inline_views::InlineView,
     origin::Author,
-    snapshots::{DecodeSnapshot, Snapshot},
+    recent,
+    recorded::{Decoder, LoadError},
+    snapshots::DecodeSnapshot,
     stream_lock::StreamLock,
 };
 use crate::{
@@ -16,32 +18,14 @@ use crate::{
     consumer::{Context, without_slot},
     error::HandlerError,
     pubsub::EventBus,
-    store::{Changes, EventQuery, EventRecord, Store, StoredEvent, kinds::SNAPSHOT},
+    store::{
+        Changes, EventQuery, EventRecord, Store, StoredEvent, check_entity_id, kinds::SNAPSHOT,
+    },
     version::Tolerance,
 };
 
 /// The number of events that are read at once.
 pub(super) const PAGE: usize = 1_000;
-
-/// Why an entity was not loaded.
-pub(super) enum LoadError {
-    /// This release cannot decode one of its events. Another one may.
-    Undecodable(Error),
-    Store(Error),
-}
-
-impl LoadError {
-    const fn error(&self) -> &Error {
-        let (Self::Undecodable(error) | Self::Store(error)) = self;
-        error
-    }
-
-    // With a second `From` for `Error`, the compiler could no longer infer the error of some async blocks, also those of users.
-    fn into_error(self) -> Error {
-        let (Self::Undecodable(error) | Self::Store(error)) = self;
-        error
-    }
-}
 
 /// Loads and saves the entities of one type. Clones are cheap.
 ///
@@ -160,52 +144,53 @@ impl<A: Aggregate> Repository<A> {
     }
 
     /// As [`load`](Self::load), with the cause of a failure.
-    pub(super) async fn try_load(&self, id: &str) -> Result<Entity<A>, LoadError> {
+    async fn try_load(&self, id: &str) -> Result<Entity<A>, LoadError> {
         let replay_all = || self.replay(self.blank(id), u64::MAX);
         let Some(decode) = self.decode_snapshot else { return replay_all().await };
         let item = self.store.item(SNAPSHOT, &A::stream(id)).await.map_err(LoadError::Store)?;
         let Some(item) = item else { return replay_all().await };
-        let mut snapshot = decode(&item.data);
-        if let Some(own) = snapshot.take_if(|snapshot| !snapshot.has_other_type)
-            && let Some(entity) = self.load_from(id, own).await?
+        if let Some(snapshot) = decode(&item.data)
+            && let Some(entity) = self.continue_from(snapshot.into_entity(id, &self.env)).await?
         {
             return Ok(entity);
         }
-        match (replay_all().await, snapshot) {
-            (Ok(mut entity), _) => {
-                entity.has_outdated_snapshot = true;
-                Ok(entity)
+        let mut entity = replay_all().await?;
+        entity.has_outdated_snapshot = true;
+        Ok(entity)
+    }
+
+    /// As [`try_load`](Self::try_load), for a writer that has its turn. It continues the state that the last one has [left](Self::leave).
+    pub(super) async fn load_in_turn(&self, id: &str) -> Result<Entity<A>, LoadError> {
+        if let Some(mut entity) = recent::take::<A>(&self.store, id) {
+            entity.env = self.env.clone();
+            if let Some(entity) = self.continue_from(entity).await? {
+                return Ok(entity);
             }
-            // A program may rely on the snapshot to pass events that it cannot decode.
-            (Err(failure), Some(other)) if failure.error().kind() == ErrorKind::Invalid => {
-                let Some(mut entity) = self.load_from(id, other).await? else {
-                    return Err(failure);
-                };
-                tracing::warn!(error = %Escaped(failure.error()), "events not replayed; using a snapshot of another type");
-                entity.is_guessed = true;
-                Ok(entity)
-            }
-            (Err(failure), _) => Err(failure),
+        }
+        self.try_load(id).await
+    }
+
+    /// For the crate `postrider`: leaves an entity to its next writer in this process. `is_saved`: its new events were committed.
+    #[doc(hidden)]
+    pub fn leave(&self, mut entity: Entity<A>, is_saved: bool) {
+        if is_saved {
+            entity.mark_saved();
+        }
+        if self.decode_snapshot.is_none() {
+            recent::keep(&self.store, entity);
         }
     }
 
-    /// Returns `None` if the snapshot does not belong to the stored events.
-    async fn load_from(
-        &self,
-        id: &str,
-        snapshot: Snapshot<A>,
-    ) -> Result<Option<Entity<A>>, LoadError> {
-        let stream = A::stream(id);
-        let query = EventQuery::stream(stream, PAGE)
-            .with_after(snapshot.version.saturating_sub(1))
+    /// Applies the later events to an earlier state. Returns `None` if that does not belong to the stored events.
+    async fn continue_from(&self, mut entity: Entity<A>) -> Result<Option<Entity<A>>, LoadError> {
+        let query = EventQuery::stream(A::stream(entity.id()), PAGE)
+            .with_after(entity.version().saturating_sub(1))
             .limited();
         let events = self.store.events(&query).await.map_err(LoadError::Store)?;
-        if !events.first().is_some_and(|event| snapshot.follows(event)) {
+        if events.first().is_none_or(|event| Some(event.id) != entity.last_event) {
             return Ok(None);
         }
-        let mut entity =
-            Entity::restore(id.to_owned(), snapshot.state, snapshot.version, self.env.clone());
-        self.apply(&mut entity, &events[1..])?;
+        self.apply(&mut entity, &events[1..]).await?;
         if query.is_full(&events) {
             entity = self.replay(entity, u64::MAX).await?;
         }
@@ -228,9 +213,13 @@ impl<A: Aggregate> Repository<A> {
         Entity::restore(id.to_owned(), A::default(), 0, self.env.clone())
     }
 
-    fn apply(&self, entity: &mut Entity<A>, events: &[StoredEvent]) -> Result<(), LoadError> {
-        let replay = |event| entity.replay_record(event, &self.tolerance);
-        events.iter().try_for_each(replay).map_err(LoadError::Undecodable)
+    async fn apply(&self, entity: &mut Entity<A>, events: &[StoredEvent]) -> Result<(), LoadError> {
+        let mut decoder = Decoder::new(&*self.store, &self.tolerance);
+        for stored in events {
+            let event = decoder.decode(stored).await?;
+            entity.replay_record(stored, &event);
+        }
+        Ok(())
     }
 
     /// Applies the stored events up to a version.
@@ -241,7 +230,7 @@ impl<A: Aggregate> Repository<A> {
             let query = EventQuery::stream(&*stream, max).with_after(entity.version()).limited();
             let events = self.store.events(&query).await.map_err(LoadError::Store)?;
             let is_end = !query.is_full(&events);
-            self.apply(&mut entity, &events)?;
+            self.apply(&mut entity, &events).await?;
             if is_end {
                 break;
             }
@@ -264,12 +253,22 @@ impl<A: Aggregate> Repository<A> {
         id: &str,
         mut decide: impl FnMut(&mut Entity<A>) -> Result<T, E>,
     ) -> Result<T, E> {
+        check_entity_id(A::TYPE, id)?;
         let _turn = self.take_turn(id).await;
         let mut conflicts = Conflicts::new();
         loop {
-            let mut entity = self.load(id).await?;
-            let result = decide(&mut entity)?;
-            let Err(error) = self.save(&mut entity).await else { return Ok(result) };
+            let mut entity = self.load_in_turn(id).await.map_err(LoadError::into_error)?;
+            let result = match decide(&mut entity) {
+                Ok(result) => result,
+                Err(error) => {
+                    self.leave(entity, false);
+                    return Err(error);
+                }
+            };
+            let Err(error) = self.save(&mut entity).await else {
+                self.leave(entity, true);
+                return Ok(result);
+            };
             match conflicts.next_delay(&self.env).filter(|_| error.kind() == ErrorKind::Conflict) {
                 Some(delay) => sleep(delay).await,
                 None => return Err(error.into()),
@@ -294,10 +293,25 @@ impl<A: Aggregate> Repository<A> {
         id: &str,
         decide: impl FnOnce(&mut Entity<A>) -> Result<T, HandlerError>,
     ) -> Result<T, HandlerError> {
+        check_entity_id(A::TYPE, id)?;
         let _turn = self.take_turn(id).await;
-        let mut entity = self.load(id).await?;
-        let reply = decide(&mut entity)?;
+        let entity = self.load_in_turn(id).await.map_err(LoadError::into_error)?;
+        let (entity, reply) = self.decide_on(entity, decide)?;
         self.save_with_reply(context, entity, reply).await
+    }
+
+    pub(super) fn decide_on<T>(
+        &self,
+        mut entity: Entity<A>,
+        decide: impl FnOnce(&mut Entity<A>) -> Result<T, HandlerError>,
+    ) -> Result<(Entity<A>, T), HandlerError> {
+        match decide(&mut entity) {
+            Ok(reply) => Ok((entity, reply)),
+            Err(error) => {
+                self.leave(entity, false);
+                Err(error)
+            }
+        }
     }
 
     pub(super) async fn take_turn(&self, id: &str) -> StreamLock {
@@ -316,6 +330,7 @@ impl<A: Aggregate> Repository<A> {
             let changes = self.changes_caused_by(&entity, Some(context))?;
             self.commit(&mut entity, changes.and(recorded_reply)).await?;
         }
+        self.leave(entity, true);
         Ok(reply)
     }
 
@@ -349,7 +364,8 @@ impl<A: Aggregate> Repository<A> {
     /// # Errors
     ///
     /// [`Invalid`](ErrorKind::Invalid) if an event or a row of a view cannot be encoded as JSON, or could not be decoded
-    /// again. Also if the events must be published, but the repository [has no bus](Self::new).
+    /// again. Also if the events must be published, but the repository [has no bus](Self::new), and if the ID is empty, contains
+    /// NUL, or has more than 1,023 bytes together with the type.
     pub fn changes(&self, entity: &Entity<A>) -> Result<Changes> {
         self.changes_caused_by(entity, None)
     }
@@ -363,6 +379,7 @@ impl<A: Aggregate> Repository<A> {
         if records.is_empty() {
             return Ok(Changes::new().expect_stream(A::stream(entity.id()), entity.version()));
         }
+        check_entity_id(A::TYPE, entity.id())?;
         let new = NewEvents { entity, records: &records, cause };
         let origin = self.author.as_ref().map_or(Ok(None), |author| author.origin(cause))?;
         let effects = self.effects.iter().map(|(_, effect)| effect(&new));

@@ -1,6 +1,7 @@
 use std::{borrow::Cow, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
-use postrider_core::{Error, ErrorKind, Escaped, Result};
+use bytes::Bytes;
+use postrider_core::{Error, ErrorKind, Result};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
@@ -10,7 +11,9 @@ use super::{
 };
 use crate::{
     background::query_scope,
-    codec::{Codec, Limits, from_json_slice},
+    codec::{
+        Codec, CodecError, Limits, from_json_slice, keeping_plain, lost_fields::have_same_fields,
+    },
     error::HandlerError,
     store::{EventQuery, Expected, Item, ItemChange, ItemQuery, POLL_INTERVAL, Store, kinds::VIEW},
 };
@@ -50,6 +53,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct View<R> {
     name: Arc<str>,
     store: Arc<dyn Store>,
+    /// Whether a stored row must have exactly the fields of `R`.
+    is_exact: bool,
     row: PhantomData<fn() -> R>,
 }
 
@@ -57,7 +62,12 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     /// Creates a view. Views with the same name and store have the same rows.
     #[must_use]
     pub fn new(name: &str, store: &Arc<dyn Store>) -> Self {
-        Self { name: name.into(), store: Arc::clone(store), row: PhantomData }
+        Self { name: name.into(), store: Arc::clone(store), is_exact: false, row: PhantomData }
+    }
+
+    /// For the rows of a [`ViewRow`](super::ViewRow). A field that they lack would not include the earlier events.
+    pub(super) fn exact(name: &str, store: &Arc<dyn Store>) -> Self {
+        Self { is_exact: true, ..Self::new(name, store) }
     }
 
     /// The kind of the items that contain the rows.
@@ -84,12 +94,9 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     /// Returns a page of all rows, in the order of their keys. The first page has the number 1, and pages after the last
     /// row are empty. Cancellation safe.
     ///
-    /// A row that cannot be decoded as `R` is left out and logged with its key. It still counts towards the total.
-    ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] if `page` is 0, if `page_size` is 0 or above 1,000, or if the page has rows and none of
-    ///   them can be decoded
+    /// - [`ErrorKind::Invalid`] if `page` is 0, if `page_size` is 0 or above 1,000, or if a row cannot be decoded as `R`
     /// - the errors of the store
     pub async fn page(&self, page: u64, page_size: u64) -> Result<Page<R>> {
         let query = self.page_query(page, page_size)?;
@@ -98,20 +105,8 @@ impl<R: Serialize + DeserializeOwned> View<R> {
             self.item(&key).await?;
         }
         let rows = self.store.items(&query).await?;
-        let (mut items, mut errors) = (Vec::with_capacity(rows.len()), Vec::new());
-        for row in rows {
-            match self.decode(&row.key, &row.data) {
-                Ok(item) => items.push(item),
-                Err(error) => errors.push(error),
-            }
-        }
-        // An empty page would look like the end of the view.
-        if items.is_empty() && !errors.is_empty() {
-            return Err(errors.swap_remove(0));
-        }
-        for error in errors {
-            tracing::warn!(error = %Escaped(&error), "row of a view left out");
-        }
+        let items =
+            rows.iter().map(|row| self.decode(&row.key, &row.data)).collect::<Result<_>>()?;
         let total = self.store.count_items(&self.kind()).await?;
         Ok(Page { items, page, page_size, total })
     }
@@ -140,9 +135,8 @@ impl<R: Serialize + DeserializeOwned> View<R> {
             let error = Error::new(ErrorKind::Invalid, "save", reason);
             error.with_context("view", &*self.name).with_context("key", &*key)
         };
-        let data = Codec::Json
-            .encode_within(row, Limits::default().with_max_body_bytes(usize::MAX))
-            .map_err(|error| refused("the row cannot be encoded").with_source(error))?;
+        let data =
+            encode(row).map_err(|error| refused("the row cannot be encoded").with_source(error))?;
         from_json_slice::<R>(&data).map_err(|error| {
             let reason = "the row could not be read again, because its own JSON cannot be decoded; make `Deserialize` accept it";
             refused(reason).with_source(error)
@@ -229,11 +223,18 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     }
 
     pub(super) fn decode(&self, key: &str, data: &[u8]) -> Result<R> {
-        from_json_slice(data).map_err(|error| {
+        let row = from_json_slice(data).map_err(|error| {
             let reason =
                 "the row cannot be decoded. Does it have the fields of an earlier release?";
             self.invalid(reason).with_context("key", key).with_source(error)
-        })
+        })?;
+        if self.is_exact && encode(&row).is_ok_and(|again| !have_same_fields(data, &again)) {
+            let why = "the stored row has other fields than its type, perhaps in a struct within it; raise `VERSION`";
+            let error =
+                Error::new(ErrorKind::Mismatch, "query", why).with_context("view", &*self.name);
+            return Err(error.with_context("key", key).with_outage_mark(false));
+        }
+        Ok(row)
     }
 
     fn invalid(&self, reason: impl Into<Cow<'static, str>>) -> Error {
@@ -241,9 +242,16 @@ impl<R: Serialize + DeserializeOwned> View<R> {
     }
 }
 
+/// A projection cannot seal the plain value of an old event.
+fn encode(row: &impl Serialize) -> Result<Bytes, CodecError> {
+    keeping_plain(|| {
+        Codec::Json.encode_within(row, Limits::default().with_max_body_bytes(usize::MAX))
+    })
+}
+
 impl<R> Clone for View<R> {
     fn clone(&self) -> Self {
-        Self { name: Arc::clone(&self.name), store: Arc::clone(&self.store), row: PhantomData }
+        Self { name: Arc::clone(&self.name), store: Arc::clone(&self.store), ..*self }
     }
 }
 

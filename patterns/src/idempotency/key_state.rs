@@ -216,6 +216,12 @@ impl KeyState {
         Some(*at)
     }
 
+    /// Returns the hash of the entity, if it has the reply of a command to one.
+    pub(super) fn entity(&self) -> Option<Uuid> {
+        let Some((KeyResult::Completed(Some(reply)), _)) = &self.result else { return None };
+        reply.entity()
+    }
+
     pub(crate) fn reply_bytes(&self) -> usize {
         match &self.result {
             Some((KeyResult::Completed(Some(reply)), _)) => {

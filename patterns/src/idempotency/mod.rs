@@ -26,6 +26,7 @@
 //! ```
 
 mod durable;
+pub(crate) mod erasure;
 mod guard;
 mod in_memory;
 mod joins;

@@ -7,11 +7,14 @@ use postrider_core::{Env, Message};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Claim, KeyState, StoredReply, key_state::KeyResult};
+use super::{Claim, KeyState, StoredReply, erasure::index_keys, key_state::KeyResult};
 use crate::{
     codec::Own,
     error::HandlerError,
-    store::{Changes, Expected, Item, ItemChange, Tenant, Tenants, encode, kinds::IDEMPOTENCY_KEY},
+    store::{
+        Changes, Expected, Item, ItemChange, Tenant, Tenants, decode, encode,
+        kinds::IDEMPOTENCY_KEY,
+    },
 };
 
 /// The default time after the last change until a key is deleted, and the minimum while it is claimed.
@@ -173,6 +176,7 @@ impl StoredKey {
         }
         let last = entries.iter().filter_map(|entry| entry.expires).max().unwrap_or_default();
         let due = DateTime::UNIX_EPOCH + TimeDelta::from_std(last)?;
+        let entity = entries.iter().find_map(|entry| entry.state.entity());
         let Entry { tenant, state, expires } = entries.remove(0);
         let KeyState { owner, leased_until, leased_at, result, is_atomic } = state;
         let data = encode(&Record {
@@ -185,8 +189,27 @@ impl StoredKey {
             others: entries,
             is_atomic,
         })?;
-        Ok(ItemChange::put(IDEMPOTENCY_KEY, &self.key, data).due_at(due))
+        Ok(ItemChange::put(IDEMPOTENCY_KEY, &self.key, data)
+            .due_at(due)
+            .indexed_by(index_keys(entity)))
     }
+}
+
+/// Returns the change that blanks the replies for an entity in an item.
+pub(super) fn erasure(item: &Item, entity: Uuid) -> postrider_core::Result<ItemChange> {
+    let mut record: Record = decode(&item.data)?;
+    let mut left = None;
+    let others = record.others.iter_mut().map(|entry| &mut entry.state.result);
+    for result in others.chain([&mut record.result]) {
+        let Some((KeyResult::Completed(Some(reply)), _)) = result else { continue };
+        if reply.entity() == Some(entity) {
+            **reply = reply.blanked();
+        }
+        left = left.or(reply.entity());
+    }
+    let put =
+        ItemChange::put(IDEMPOTENCY_KEY, &item.key, encode(&record)?).indexed_by(index_keys(left));
+    Ok(ItemChange { due: item.due, ..put.expect(Expected::Version(item.version)) })
 }
 
 /// Returns a reply that can be read again.

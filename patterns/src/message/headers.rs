@@ -89,6 +89,8 @@ pub const UNIQUE_KEY: &str = "postrider-unique-key";
 pub(crate) const UNIQUE_CHAIN: &str = "postrider-unique-chain";
 /// In a kept command: the aggregate that it changes.
 pub const AGGREGATE_ID: &str = "postrider-aggregate-id";
+/// In a command to an entity: the type of that entity.
+pub const ENTITY_TYPE: &str = "postrider-entity-type";
 /// In a kept command that keeps its order: a hash of its entity.
 pub const LINE: &str = "postrider-line";
 /// In a request or a task that is a step or an undo, or that was sent for one: the ID of its saga.

@@ -12,6 +12,7 @@
 
 mod abbreviation;
 mod dead_letter_queue;
+mod entity;
 mod header_text;
 pub mod headers;
 mod id;
@@ -25,11 +26,14 @@ mod time;
 use chrono::{DateTime, Utc};
 use postrider_core::{Delivery, Escaped, Message};
 
+#[doc(hidden)]
+pub use self::entity::entity_tag;
 pub(crate) use self::{
     abbreviation::abbreviates,
     dead_letter_queue::{
         UNHANDLED_SUFFIX, dead_lettering_queue, originals_queue, status_queue, unhandled_queue,
     },
+    entity::{entity_hash, entity_of, line_of},
     header_text::header_text,
     id::{derived_id, random_id},
     key_hash::key_slot,

@@ -132,8 +132,10 @@ async fn projections(store: &Arc<dyn Store>) -> Result<Vec<FleetProblem>> {
             problems.push(FleetProblem { severity: Severity::Notice, ..with_repair(what) });
             continue;
         }
-        problems
-            .extend(status.failure.as_ref().map(brief).map(problem).or(stopped.map(with_repair)));
+        let failing = status.failure.as_ref();
+        let failing =
+            failing.map(|it| FleetProblem { names_repair: it.is_clearing, ..problem(brief(it)) });
+        problems.extend(failing.or(stopped.map(with_repair)));
         problems.extend(status.describe_missed().map(with_repair));
     }
     Ok(problems)

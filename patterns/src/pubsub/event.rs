@@ -13,7 +13,10 @@ use super::{
 };
 use crate::{
     codec::placeholder::placeholder,
-    codec::{self, Codec, CodecError, Limits, Payload, read_or_default},
+    codec::{
+        self, Codec, CodecError, Limits, Payload, keeping_plain, lost_fields::lost_field,
+        read_or_default,
+    },
     decoder::{Foreign, Received, cloud_events},
     store::EventRecord,
     version::{self, Earlier, Labelled, Tolerance, Versions},
@@ -54,6 +57,11 @@ pub trait Event: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Types that this event had before it was renamed. Its handlers also receive those. Default: none.
     const FORMER_NAMES: &'static [&'static str] = &[];
 
+    /// Fields that stored events may have although this type lacks them, such as removed ones. Default: none.
+    ///
+    /// With any other unknown field that is not null, an entity or a projection leaves the event to a newer release.
+    const IGNORED_FIELDS: &'static [&'static str] = &[];
+
     /// Set by the derive: whether it has the option `key`.
     #[doc(hidden)]
     const DECLARES_KEY: Option<bool> = None;
@@ -74,8 +82,32 @@ impl<T: Event> Versions<T> {
     /// Returns those of an event.
     #[must_use]
     pub const fn of_event() -> Self {
-        Self::new(T::TYPE, T::FORMER_NAMES, T::VERSION, T::earlier)
+        Self::new(T::TYPE, T::FORMER_NAMES, T::VERSION, T::earlier).reading(read::<T>)
     }
+}
+
+fn read<E: Event>(data: Payload<'_>) -> Result<E, CodecError> {
+    let event: E = data.read()?;
+    let Some(stored) = data.exact_json() else { return Ok(event) };
+    let encode = |event: &E| keeping_plain(|| Codec::Json.encode(event)).ok();
+    let recode = |json: &[u8]| {
+        encode(
+            &Payload::alone(Some(Codec::Json.content_type()), json, Limits::default())
+                .read()
+                .ok()?,
+        )
+    };
+    match encode(&event).and_then(|again| lost_field(stored, &again, E::IGNORED_FIELDS, &recode)) {
+        Some(field) => Err(unknown_field(&field)),
+        None => Ok(event),
+    }
+}
+
+fn unknown_field(field: &str) -> CodecError {
+    Codec::Json.decode_error(format!(
+        "the event has the field '{field}', which this release does not read. If it was removed, add `ignores = \"{field}\"` to \
+         #[event(…)]"
+    ))
 }
 
 impl<T: Event> Earlier<T> {
@@ -107,6 +139,8 @@ enum Body {
     },
     /// The data alone, as JSON.
     Stored(Bytes),
+    /// As `Stored`, but its type must read each field.
+    Exact(Bytes),
     /// The data alone, from a decoder.
     Decoded {
         data: codec::Body,
@@ -189,12 +223,18 @@ impl RawEvent {
         self.head.event_type = Some(event_type.to_owned());
     }
 
-    pub(crate) fn stored(record: &EventRecord) -> Self {
-        let (event_type, data) = (record.event_type.clone(), record.data.clone());
-        let mut event = Self::from_json(event_type, record.type_version, data);
-        event.head.event_id = Some(record.id.to_string());
-        event.head.aggregate_id = Some(record.aggregate_id().to_owned());
-        event
+    /// `is_exact`: whether a field that its type does not read makes it undecodable.
+    pub(crate) fn stored(record: &EventRecord, is_exact: bool) -> Self {
+        let head = EventHead {
+            // Much faster than `to_string`, and a load does it for each event.
+            event_id: Some(record.id.hyphenated().encode_lower(&mut [0; 36]).to_owned()),
+            event_type: Some(record.event_type.clone()),
+            aggregate_id: Some(record.aggregate_id().to_owned()),
+            version: Some(record.type_version),
+        };
+        let data = record.data.clone();
+        let body = if is_exact { Body::Exact(data) } else { Body::Stored(data) };
+        Self { head, body, tolerance: None, decoded_as: None, probe: None }
     }
 
     /// Returns the event ID, if the publisher set one.
@@ -222,7 +262,7 @@ impl RawEvent {
     }
 
     /// Decodes the data, or the whole body if it has no envelope. Unlike [`EventSet::decode`](super::EventSet::decode),
-    /// this ignores the version.
+    /// this ignores the version, and unknown fields of a stored event.
     ///
     /// # Errors
     ///
@@ -239,6 +279,9 @@ impl RawEvent {
             Body::Message { envelope, limits } => wire::data(&envelope.message, *limits),
             Body::Stored(data) => {
                 Payload::alone(Some(Codec::Json.content_type()), data, Limits::default())
+            }
+            Body::Exact(data) => {
+                Payload::alone(Some(Codec::Json.content_type()), data, Limits::default()).exact()
             }
             Body::Decoded { data, limits } => Payload::decoded(data, *limits),
         };
@@ -259,7 +302,7 @@ impl RawEvent {
     pub fn metadata<T: DeserializeOwned>(&self) -> Result<T, CodecError> {
         match &self.body {
             Body::Message { envelope, limits } => wire::decode_metadata(&envelope.message, *limits),
-            Body::Stored(_) | Body::Decoded { .. } => read_or_default(None),
+            Body::Stored(_) | Body::Exact(_) | Body::Decoded { .. } => read_or_default(None),
         }
     }
 }

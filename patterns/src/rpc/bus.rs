@@ -13,7 +13,7 @@ use super::{
 };
 pub(crate) use crate::consumer::{Bus, Format};
 use crate::{
-    codec::{Body, Codec, CodecError, Layout, Limits, Payload},
+    codec::{Body, Codec, CodecError, Layout, Limits, Payload, keeping_plain},
     consumer::Context,
     message::{Naming, RouteKind, format_time, headers},
 };
@@ -191,7 +191,10 @@ impl Format {
         };
         let reply = ReplyBody::new(bus, context.env().timestamp(), context.is_cached());
         let reply = ReplyBody { data: Some(data), ..reply };
-        Ok(Body::new(self.codec, self.codec.encode_within(&reply, self.limits)?))
+        let encode = || self.codec.encode_within(&reply, self.limits);
+        // The answer to a query is not stored, and may be a row.
+        let body = if bus == Bus::Queries { keeping_plain(encode) } else { encode() };
+        Ok(Body::new(self.codec, body?))
     }
 
     pub(super) fn encode_error(

@@ -85,6 +85,7 @@
 mod bus;
 mod client;
 mod control;
+pub(crate) mod owners;
 mod repeats;
 mod request;
 mod server;

@@ -19,13 +19,21 @@ use crate::{background::turn::allow_effect, store::Changes};
 pub struct Subject {
     keyring: Option<Keyring>,
     id: String,
+    may_be_unknown: bool,
 }
 
 impl Subject {
     /// For the client, which may have no keys.
     #[doc(hidden)]
     pub fn of(keyring: Option<Keyring>, id: impl Display) -> Self {
-        Self { keyring, id: id.to_string() }
+        Self { keyring, id: id.to_string(), may_be_unknown: false }
+    }
+
+    /// Lets an erasure succeed although the subject has no key, as for a person with no sealed value yet. It then marks the
+    /// subject, so that nothing can be sealed for it. Default: the erasure fails, because the ID is usually mistyped.
+    pub const fn even_if_unknown(mut self) -> Self {
+        self.may_be_unknown = true;
+        self
     }
 
     /// Encrypts the JSON of a value. The first call for a subject creates its key, with a commit of its own. Cancellation safe.
@@ -63,22 +71,18 @@ impl Subject {
     /// It applies to this keyring at once, and to all others within a minute. Backups of the store still have the key.
     /// Cancellation safe, and it can be repeated.
     ///
-    /// It also marks a subject that has no key, so it does not notice a mistyped ID.
-    ///
     /// On SQLite, the write-ahead log keeps the wrapped key for some time if another connection has a transaction open.
     ///
     /// # Errors
+    ///
+    /// [`ErrorKind::NotFound`] if the subject has never had a key, unless it may be [unknown](Self::even_if_unknown).
     ///
     /// Those of the store, and [`ErrorKind::Invalid`] if the ID is empty. A client without root keys reports an outage, because
     /// they name the store of the subjects. [`KeyStore::erase`](super::KeyStore::erase) needs none.
     pub async fn erase(&self) -> Result<()> {
         let (keyring, subject) = self.prepare("erase")?;
         let keys = &keyring.0.keys;
-        if keys.item(&subject).await?.is_none() && keys.sample().await?.is_empty() {
-            tracing::warn!(
-                "erasing a subject in a store without keys; if its key is in another store, call `Keys::in_store`"
-            );
-        }
+        self.check_known(keys.item(&subject).await?.is_some())?;
         keys.erase(&[&self.id]).await?;
         keyring.0.cache.remember(&subject, Found::Erased, Asked::now());
         Ok(())
@@ -94,7 +98,17 @@ impl Subject {
     pub async fn erase_on_commit(&self) -> Result<Changes> {
         let (keyring, subject) = self.prepare_to_join("erase")?;
         let item = keyring.0.keys.item(&subject).await?;
+        self.check_known(item.is_some())?;
         Ok(keyring.pending_erasure(&subject, item.as_ref().map(|item| &*item.data)))
+    }
+
+    pub(super) fn check_known(&self, has_item: bool) -> Result<()> {
+        if has_item || self.may_be_unknown {
+            return Ok(());
+        }
+        let why = "the subject has no key in this store, so nothing was erased. Check its ID and `Keys::in_store`, or add \
+                   `even_if_unknown`";
+        Err(Error::new(ErrorKind::NotFound, "erase", why).with_outage_mark(false))
     }
 
     fn prepare(&self, operation: &'static str) -> Result<(&Keyring, SubjectHash)> {

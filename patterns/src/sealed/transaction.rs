@@ -62,6 +62,7 @@ impl Subject {
     pub async fn erase_in(&self, transaction: &mut impl KeyTransaction) -> Result<()> {
         let (keyring, subject) = self.prepare_to_join("erase")?;
         let data = transaction.item(SUBJECT_KEY, &item_key(&subject)).await?;
+        self.check_known(data.is_some())?;
         transaction.try_apply(keyring.pending_erasure(&subject, data.as_deref())).await
     }
 }

@@ -16,7 +16,10 @@ use tokio::time::Instant;
 
 use crate::{
     background::key_scope::KeyScope,
-    codec::{Codec, Opaque, SealedContent, sealed::CONTENT_TYPE},
+    codec::{
+        Codec, Opaque, SealedContent, keeping_plain,
+        sealed::{CONTENT_TYPE, is_plain_refused},
+    },
 };
 
 /// The encoding of a value that is not encrypted.
@@ -87,8 +90,8 @@ impl<T: Serialize> Sealed<T> {
     /// Wraps a value **without encrypting it**, for the conversion of an [earlier version](crate::version) in which the
     /// field was plain. It stays readable, and no erasure reaches it.
     ///
-    /// Call [`Subject::seal_if_plain`](super::Subject::seal_if_plain) before you copy it into a new message or row. Serializing a
-    /// plain value logs a warning.
+    /// Call [`Subject::seal_if_plain`](super::Subject::seal_if_plain) before you copy it. A new message, event, result, signal or
+    /// input of a saga refuses a plain value. Elsewhere, as in a row, serializing it logs a warning.
     ///
     /// # Errors
     ///
@@ -99,8 +102,7 @@ impl<T: Serialize> Sealed<T> {
 }
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes> {
-    Codec::Json
-        .encode(value)
+    keeping_plain(|| Codec::Json.encode(value))
         .map_err(|error| Error::new(ErrorKind::Invalid, "seal", error.to_string()))
 }
 
@@ -136,6 +138,10 @@ fn warn_of_plain(value_type: &'static str) {
 
 impl<T> Serialize for Sealed<T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        if self.is_plain && is_plain_refused() {
+            let why = "a sealed field is not encrypted, so no erasure would reach this copy; call `seal_if_plain` first";
+            return Err(serde::ser::Error::custom(why));
+        }
         if self.is_plain {
             warn_of_plain(type_name::<T>());
         }

@@ -102,6 +102,7 @@ impl Service {
 
     /// Adds a projection of events, named `projection {name}`.
     pub fn projection(self, projection: Projection) -> Self {
+        let projection = projection.of_service(&self.name);
         self.add(projection)
     }
 

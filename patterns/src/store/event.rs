@@ -52,6 +52,23 @@ impl EventRecord {
     }
 }
 
+/// For the crate `postrider`: checks that an entity of this type can have this ID.
+///
+/// # Errors
+///
+/// [`Invalid`](postrider_core::ErrorKind::Invalid) if it cannot.
+pub fn check_entity_id(entity_type: &str, id: &str) -> Result<()> {
+    let why = if id.is_empty() {
+        "the ID of the entity is empty"
+    } else if entity_type.len() + id.len() >= super::MAX_KEY_BYTES || id.contains('\0') {
+        "the ID of the entity is too long, or contains NUL"
+    } else {
+        return Ok(());
+    };
+    Err(postrider_core::Error::new(postrider_core::ErrorKind::Invalid, "check", why)
+        .with_outage_mark(false))
+}
+
 /// Checks the version of a stream, for implementations of a store.
 ///
 /// # Errors

@@ -86,6 +86,12 @@ pub(crate) const RUN_TIME_SCHEDULE: &str = "postrider.run_time_schedule";
 /// The schedules that an instance defines, by its tenant and ID.
 pub(crate) const SCHEDULER: &str = "postrider.scheduler";
 
+/// One item with an empty key: the position of the last event from before format 7. Readers ignore unknown fields up to there.
+pub(crate) const UNCHECKED_EVENTS: &str = "postrider.unchecked_events";
+/// The entity type and the first service of a command, by its first name.
+pub(crate) const COMMAND_OWNER: &str = "postrider.command_owner";
+/// The hash of an erased entity, in the lane of a queue that may have dead letters of it. It is due when they must be discarded.
+pub(crate) const ERASED_LETTERS: &str = "postrider.erased_letters";
 /// Snapshots of entities, by the name of their stream.
 pub(crate) const SNAPSHOT: &str = "snapshot";
 

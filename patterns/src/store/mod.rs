@@ -90,7 +90,7 @@ pub use self::wake_ups::Pace;
 #[doc(hidden)]
 pub use self::stall::LEASE_RECOVERY;
 #[doc(hidden)]
-pub use self::{admission::GuardedStore, step_saves::Reach};
+pub use self::{admission::GuardedStore, event::check_entity_id, step_saves::Reach};
 pub use self::{
     admission::TenantScope,
     changes::{Append, Changes, Expected, ExpectedItem, ItemChange, MAX_KEY_BYTES, NewMessage},
@@ -117,7 +117,7 @@ pub(crate) use self::{
     index_key::{IndexKey, PART},
     lease::Lease,
     outbox_backlog::outbox_backlog,
-    pages::{PAGE_BYTES, Pages, Scan, visit_items},
+    pages::{PAGE_BYTES, Pages, Scan, change_all, visit_items},
     stall::{lease_holds_until, leases_end},
     step_saves::Aftermath,
     stranded::stranded,

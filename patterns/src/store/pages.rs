@@ -1,9 +1,9 @@
 //! Reads many items, in pages that are limited by their number and their size.
 
-use postrider_core::Result;
+use postrider_core::{ErrorKind, Result};
 use tokio::time::sleep;
 
-use super::{Item, ItemQuery, ItemSearch, Position, Store};
+use super::{BATCH, Changes, Item, ItemQuery, ItemSearch, Position, Range, Store};
 
 /// The pause after a page is this multiple of the time that reading it has taken.
 const PAUSE_FACTOR: u32 = 4;
@@ -163,4 +163,29 @@ pub(crate) async fn visit_items(
         page.into_iter().for_each(&mut visit);
     }
     Ok(())
+}
+
+/// Commits the changes for the items of a range, page by page. After a conflict, it reads that page again.
+pub(crate) async fn change_all(
+    store: &dyn Store,
+    range: &Range,
+    change: &mut (dyn FnMut(&Item) -> Result<Changes> + Send),
+) -> Result<()> {
+    let mut search = range.search(BATCH);
+    loop {
+        let page = store.search(&search).await?;
+        let mut changes = Changes::new();
+        for found in &page {
+            changes = changes.and(change(&found.item)?);
+        }
+        if !changes.is_empty() {
+            match store.commit(changes).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => continue,
+                committed => committed?,
+            }
+        }
+        if !search.advance(&page) {
+            return Ok(());
+        }
+    }
 }

@@ -28,8 +28,8 @@ pub(crate) struct Accepts {
     former_names: &'static [&'static str],
     pub(crate) version: u32,
     pub(crate) known: Vec<u32>,
-    /// Whether it is a command with an [entity](crate::Request::ENTITY_TYPE).
-    pub(crate) has_entity: bool,
+    /// Set for a command with an [entity](crate::Request::ENTITY_TYPE).
+    pub(crate) entity_type: Option<&'static str>,
     /// Whether the handler commits all its effects together with its reply.
     pub(crate) is_atomic: bool,
     pub(crate) reach: Reach,
@@ -57,7 +57,7 @@ impl Accepts {
             former_names,
             version,
             known,
-            has_entity: false,
+            entity_type: None,
             is_atomic: false,
             reach: Reach::default(),
             trial,

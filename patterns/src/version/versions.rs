@@ -24,6 +24,10 @@ impl<T: DeserializeOwned> Versions<T> {
         Self { name, former_names, current, earlier, read: |data| data.read() }
     }
 
+    pub(crate) const fn reading(self, read: fn(Payload<'_>) -> Result<T, CodecError>) -> Self {
+        Self { read, ..self }
+    }
+
     /// For a handler that is added by its name.
     pub(crate) const fn first() -> Self {
         Self::new("", &[], 1, Earlier::none)

@@ -87,11 +87,18 @@ pub(super) enum Merge {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Invalid`] if JSON cannot represent it.
+/// [`ErrorKind::Invalid`] if JSON cannot represent it in 64 KiB.
 pub fn to_metadata(metadata: &impl Serialize) -> Result<serde_json::Value> {
-    to_json_value(metadata).map_err(|error| {
-        Error::new(ErrorKind::Invalid, "submit", format!("cannot encode the metadata: {error}"))
-    })
+    /// Each event of the command stores it.
+    const MAX_BYTES: usize = 64 * 1024;
+    let invalid = |why: String| {
+        Error::new(ErrorKind::Invalid, "submit", format!("cannot encode the metadata: {why}"))
+    };
+    let value = to_json_value(metadata).map_err(|error| invalid(error.to_string()))?;
+    match value.to_string().len() {
+        ..=MAX_BYTES => Ok(value),
+        bytes => Err(invalid(format!("it has {bytes} bytes, and the maximum is {MAX_BYTES}"))),
+    }
 }
 
 impl SubmitOptions {

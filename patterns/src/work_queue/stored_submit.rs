@@ -9,16 +9,14 @@ use super::{
     SubmitOptions, Task, Tasks, WorkQueue,
     options::Merge,
     queue::Inner,
-    stored::{
-        Direct, Dispatch, Merger, Recorder, Source, Submission, SubmissionKey, line_of, postpone,
-    },
+    stored::{Direct, Dispatch, Merger, Recorder, Source, Submission, SubmissionKey, postpone},
 };
 use crate::{
     background::Backoff,
     consumer::Outgoing,
     error::PublishError,
     io::for_outbox,
-    message::{MessageId, headers},
+    message::{MessageId, entity_hash, headers},
     store::{Changes, Lane},
     telemetry,
 };
@@ -90,7 +88,7 @@ impl WorkQueue {
         }
         let inner = &*self.inner;
         let tasks = inner.stored_tasks()?;
-        let line = line_of(entity_type, entity_id);
+        let line = entity_hash(entity_type, entity_id);
         let options = options.of::<T>().with_header(headers::LINE, line.simple().to_string());
         let (id, mut task) = inner.envelope(command, &options)?;
         telemetry::write_current(&mut task.message);

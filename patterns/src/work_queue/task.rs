@@ -154,7 +154,7 @@ impl<T: TaskWithResult> Earlier<T> {
 /// ```
 #[diagnostic::on_unimplemented(
     message = "the task `{Self}` has no result",
-    note = "add `output = Type` to its `#[task(…)]`, or `reply = Type` to its `#[command(…)]`"
+    note = "add `output = Type` to its `#[task(…)]`"
 )]
 pub trait TaskWithResult: Task {
     /// Type of the result.

@@ -3,7 +3,7 @@
 use std::{
     collections::HashSet,
     future::ready,
-    sync::atomic::{AtomicU8, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
     time::Duration,
 };
 
@@ -23,24 +23,18 @@ use crate::support::{Log, SECOND, record_warnings};
 /// The store as another process sees it: without notifications.
 #[derive(Debug, Default)]
 struct Remote {
-    outage: AtomicU8,
+    is_down: AtomicBool,
     latency: Duration,
 }
-
-const REFUSES: u8 = 1;
-const HANGS: u8 = 2;
 
 impl Hooks for Remote {
     async fn before(&self, _: Call<'_>) -> Result<(), Error> {
         if !self.latency.is_zero() {
             sleep(self.latency).await;
         }
-        while self.outage.load(SeqCst) == HANGS {
-            sleep(SECOND).await;
-        }
-        match self.outage.load(SeqCst) {
-            REFUSES => Err(Error::new(ErrorKind::Unavailable, "read", "down")),
-            _ => Ok(()),
+        match self.is_down.load(SeqCst) {
+            true => Err(Error::new(ErrorKind::Unavailable, "read", "down")),
+            false => Ok(()),
         }
     }
 
@@ -50,26 +44,21 @@ impl Hooks for Remote {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cache_shows_the_commits_of_other_processes_and_answers_during_an_outage() {
+async fn a_cache_shows_the_commits_of_other_processes_and_fails_during_an_outage() {
     let (store, accounts) = in_memory();
     let link = HookedStore::new(&store, Remote::default());
     let cache = QueryCache::new(&(link.clone() as _)).await.unwrap();
-    for (balance, outage) in [(1, REFUSES), (2, HANGS), (3, REFUSES)] {
+    let lenient = cache.clone().allow_stale();
+    for balance in 1..=2 {
         pay_in(&accounts, "7", 1).await;
         assert_eq!(cached_balance(&cache, &accounts, "7").await, balance);
 
-        link.outage.store(outage, SeqCst);
-        let start = Env::system().now();
-        for _ in 0..10 {
-            let load = |_| ready(Err(HandlerError::transient("down")));
-            assert_eq!(
-                cache.get(&GetBalance("7".into()), ["account/7"], load).await.unwrap(),
-                balance
-            );
-        }
-        assert!(start.elapsed() <= 2 * SECOND);
-        link.outage.store(0, SeqCst);
-        sleep(u32::from(outage == HANGS) * 2 * SECOND).await;
+        link.is_down.store(true, SeqCst);
+        let query = GetBalance("7".into());
+        let load = |_| ready(Err(HandlerError::transient("not loaded")));
+        assert!(cache.get(&query, ["account/7"], load).await.unwrap_err().is_outage());
+        assert_eq!(lenient.get(&query, ["account/7"], load).await.unwrap(), balance);
+        link.is_down.store(false, SeqCst);
     }
 }
 
@@ -110,13 +99,11 @@ async fn a_rebuild_drops_the_cached_answers() {
 }
 
 /// A later state of the account, whose author has forgotten `SNAPSHOT_VERSION`.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Counted {
     balance: u64,
     #[serde(default)]
     amounts: HashSet<u64>,
-    #[serde(skip)]
-    applied: u64,
 }
 
 impl Aggregate for Counted {
@@ -127,7 +114,6 @@ impl Aggregate for Counted {
         let AccountEvent::Deposited(cents) = *event else { return };
         self.balance += cents;
         self.amounts.insert(cents);
-        self.applied += 1;
     }
 }
 
@@ -150,8 +136,8 @@ async fn a_snapshot_of_another_type_is_ignored_and_replaced() {
     let new = Repository::<Counted>::new(&store).with_snapshots(20);
     assert_eq!(new.load("7").await.unwrap().amounts.len(), 20);
     new.update("7", record(|| AccountEvent::Deposited(21))).await.unwrap();
-    let account = new.load("7").await.unwrap();
-    assert_eq!((account.amounts.len(), account.applied), (21, 0));
+    assert_eq!(new.load("7").await.unwrap().amounts.len(), 21);
+    assert_eq!(store.item("snapshot", "account/7").await.unwrap().unwrap().version, 2);
 }
 
 /// The next version of [`AccountEvent`], in a unit that the old release does not know.
@@ -166,7 +152,7 @@ impl Event for InEuros {
     const VERSION: u32 = 2;
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Converting {
     balance: u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -187,7 +173,7 @@ impl Aggregate for Converting {
 
 #[tokio::test]
 async fn a_snapshot_lacks_a_new_field_although_that_is_not_written_while_empty() {
-    #[derive(Default, Serialize, Deserialize)]
+    #[derive(Default, PartialEq, Serialize, Deserialize)]
     struct Sparse {
         balance: u64,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -211,7 +197,7 @@ async fn a_snapshot_lacks_a_new_field_although_that_is_not_written_while_empty()
     let new = Repository::<Sparse>::new(&store).with_snapshots(1);
     assert_eq!(new.load("old").await.unwrap().large, [100]);
     new.update("new", record(|| AccountEvent::Deposited(1))).await.unwrap();
-    assert_eq!(new.load("new").await.unwrap().applied, 0);
+    assert_eq!(new.load("new").await.unwrap().applied, 1, "a snapshot has lost the skipped field");
 }
 
 #[tokio::test]
@@ -224,14 +210,13 @@ async fn a_state_from_an_unknown_version_is_no_snapshot() {
 }
 
 #[tokio::test]
-async fn a_snapshot_of_another_type_is_used_if_its_events_are_unreadable() {
+async fn a_snapshot_of_another_type_excuses_no_unreadable_event() {
     let (store, accounts) = in_memory();
     let new = Repository::<Converting>::new(&store).with_snapshots(2);
     new.update("7", record(|| InEuros::Deposited(1))).await.unwrap();
     new.update("7", record(|| InEuros::Frozen)).await.unwrap();
-    let (warnings, _guard) = record_warnings();
-    assert_eq!(accounts.with_snapshots(2).load("7").await.unwrap().balance, 100);
-    assert!(warnings.items().concat().contains("snapshot of another type"), "{warnings:?}");
+    let error = accounts.with_snapshots(2).load("7").await.unwrap_err();
+    assert!(error.to_string().contains("cannot be decoded"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

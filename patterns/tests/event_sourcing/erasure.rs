@@ -1,15 +1,11 @@
-use std::sync::Arc;
-
-use postrider_core::{ErrorKind, Transport};
+use postrider_core::ErrorKind;
 use postrider_patterns::{
-    Changes, QueryCache, SubmitOptions, Task, View, WorkQueue,
+    Changes, QueryCache, View,
     store::{EventQuery, Expected},
 };
-use postrider_transport_inmemory::InMemory;
-use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{cached_balance, deposit, in_memory, pay_in, skipping::record_lines, sum_deposits};
+use super::{cached_balance, deposit, in_memory, pay_in, sum_deposits};
 use crate::support::SECOND;
 
 #[tokio::test(start_paused = true)]
@@ -67,32 +63,4 @@ async fn ignores_a_snapshot_of_erased_events() {
     assert_eq!(with_snapshots.load("7").await.unwrap().version(), 0);
     pay_in(&accounts, "7", 1).await;
     assert_eq!(with_snapshots.update("7", |account| deposit(account, 1)).await.unwrap(), 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn warns_of_kept_commands_that_can_create_the_entity_again() {
-    #[derive(Serialize, Deserialize)]
-    struct Open;
-    impl Task for Open {
-        const TYPE: &'static str = "open";
-    }
-
-    let (lines, _recording) = record_lines();
-    let (store, accounts) = in_memory();
-    let transport: Arc<dyn Transport> = Arc::new(InMemory::connect("memory://").unwrap());
-    let queue = WorkQueue::builder(&transport).store(&store).connect().await.unwrap();
-    for id in ["first", "cancelled", "last"] {
-        let options = SubmitOptions::default().stored().with_id(id);
-        queue.submit_in_line("account", "7", &Open, options).await.unwrap();
-    }
-    let _outcome = queue.tasks().unwrap().cancel(&"cancelled".into()).await.unwrap();
-    for id in ["8", "7"] {
-        accounts.erase(id, Changes::new()).await.unwrap();
-    }
-    let mut warnings = lines.items();
-    warnings.retain(|it| it.contains("kept commands wait"));
-    assert!(
-        matches!(&*warnings, [it] if it.contains(r#"tasks=["last", "first"]"#)),
-        "{warnings:?}"
-    );
 }

@@ -35,7 +35,7 @@ impl Event for AccountEvent {
     const TYPE: &'static str = "account.changed";
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Account {
     balance: u64,
 }

@@ -59,7 +59,7 @@ async fn messages_belong_to_the_tenant_of_their_bus() {
 
 #[tokio::test(start_paused = true)]
 async fn no_repository_saves_an_event_without_the_publishing_that_its_entity_configures() {
-    #[derive(Default, Serialize, Deserialize)]
+    #[derive(Default, PartialEq, Serialize, Deserialize)]
     struct Order(u64);
 
     impl Aggregate for Order {

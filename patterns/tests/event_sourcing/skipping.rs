@@ -21,7 +21,7 @@ impl io::Write for Lines {
 }
 
 /// Returns the lines of the log, and a guard that ends the recording.
-pub(super) fn record_lines() -> (Log<String>, impl Sized) {
+fn record_lines() -> (Log<String>, impl Sized) {
     let lines = Log::default();
     let log = lines.clone();
     let subscriber =

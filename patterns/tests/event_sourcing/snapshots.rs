@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::event_sourcing::{Account, AccountEvent, deposit, in_memory};
 
 /// An account with another meaning of its events.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Deposits {
     balance: u64,
 }

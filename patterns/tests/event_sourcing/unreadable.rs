@@ -121,13 +121,13 @@ fn refuses_rows_that_could_not_be_read() {
 }
 
 #[tokio::test]
-async fn a_page_leaves_out_an_unreadable_row() {
+async fn a_page_with_an_unreadable_row_fails() {
     let (store, _) = in_memory();
     let rows = [("1", "1.5"), ("2", "null"), ("3", "3.5")];
     let rows = rows.map(|(key, data)| ItemChange::put("view/prices", key, data));
     store.commit(rows.into_iter().fold(Changes::new(), Changes::item)).await.unwrap();
-    let page = View::<f64>::new("prices", &store).page(1, 10).await.unwrap();
-    assert_eq!((page.items, page.total), (vec![1.5, 3.5], 3));
+    let error = View::<f64>::new("prices", &store).page(1, 10).await.unwrap_err();
+    assert!(error.to_string().contains("the row cannot be decoded"), "{error}");
 }
 
 #[derive(Serialize, Deserialize)]
@@ -140,7 +140,7 @@ impl Event for Edited {
     const TYPE: &'static str = "edited";
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Draft {
     tags: HashSet<u8>,
     /// `Some(None)` if the title was cleared.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{MINUTE, keyring, line, seal, store};
-use crate::support::{SECOND, record_warnings};
+use crate::support::SECOND;
 
 #[derive(Serialize, Deserialize)]
 struct Named(Sealed<String>);
@@ -134,14 +134,11 @@ async fn an_erasure_in_a_commit_applies_from_that_commit() {
 }
 
 #[tokio::test]
-async fn an_erasure_in_a_store_without_keys_warns() {
-    let (warnings, _guard) = record_warnings();
-    let keyring = keyring(&line("a"), &store());
-    keyring.subject(1).erase().await.unwrap();
-    assert!(warnings.items().concat().contains("in_store"));
-    seal(&keyring, 2).await;
-    for subject in [3, 2] {
-        keyring.subject(subject).erase().await.unwrap();
-    }
-    assert_eq!(warnings.len(), 1);
+async fn a_subject_without_a_key_is_erased_only_on_request() {
+    let subject = keyring(&line("a"), &store()).subject(1);
+    assert_eq!(subject.erase().await.unwrap_err().kind(), ErrorKind::NotFound);
+    assert_eq!(subject.erase_on_commit().await.unwrap_err().kind(), ErrorKind::NotFound);
+    subject.clone().even_if_unknown().erase().await.unwrap();
+    subject.erase().await.unwrap();
+    assert_eq!(subject.seal(&1).await.unwrap_err().kind(), ErrorKind::NotFound);
 }

@@ -1,7 +1,7 @@
 //! Values from the time before their field was sealed.
 
 use postrider_patterns::{
-    Codec,
+    Codec, View,
     sealed::{KeyStore, Sealed},
 };
 use tokio::time::sleep;
@@ -10,7 +10,7 @@ use super::{MINUTE, keyring, line, seal, store};
 use crate::support::record_warnings;
 
 #[tokio::test(start_paused = true)]
-async fn writing_a_plain_value_warns_once_a_minute() {
+async fn a_message_refuses_a_plain_value_and_a_row_warns_once_a_minute() {
     let (warnings, _guard) = record_warnings();
     let keyring = keyring(&line("a"), &store());
     let plain = Sealed::from_plain(&"ann".to_owned()).unwrap();
@@ -19,7 +19,9 @@ async fn writing_a_plain_value_warns_once_a_minute() {
     assert_eq!(warnings.len(), 0);
     for minute in 1..=2 {
         for codec in [Codec::Json, Codec::MessagePack] {
-            codec.encode(&plain).unwrap();
+            let error = format!("{:?}", codec.encode(&plain).unwrap_err());
+            assert!(error.contains("seal_if_plain"), "{error}");
+            View::new("names", &store()).put("7", &plain).unwrap();
         }
         assert_eq!(warnings.len(), minute);
         sleep(MINUTE).await;

@@ -16,7 +16,7 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](crate::ErrorKind::Invalid) if JSON cannot represent it.
+    /// [`Invalid`](crate::ErrorKind::Invalid) if JSON cannot represent it in 64 KiB.
     pub fn with_metadata(&self, metadata: &impl Serialize) -> Result<Self> {
         let mut client = self.clone();
         client.metadata = Some(Arc::new(to_metadata(metadata)?));

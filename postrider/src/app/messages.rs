@@ -4,13 +4,14 @@ use serde::Serialize;
 
 use super::{Postrider, TaskId};
 use crate::{
-    CallOptions, Changes, Event, HandlerError, PublishError, Request, Result, RpcError,
-    SubmitOptions, Task,
+    CallOptions, Changes, Error, ErrorKind, Event, HandlerError, PublishError, Request, Result,
+    RpcError, SubmitOptions, Task,
     core::Headers,
-    message::{MessageId, headers},
+    message::{MessageId, entity_tag, headers},
     pubsub::EventSet,
     rpc::{Completion, SentTo},
     saga::StepCommit,
+    store::check_entity_id,
 };
 
 impl Postrider {
@@ -134,11 +135,9 @@ impl Postrider {
     ///
     /// The command needs the option `kept`. It travels as a stored task, so it is retried.
     ///
-    /// With the option `entity`, it runs after the kept commands that were sent to this entity before, of any type. Each retry
-    /// holds up the later ones. It waits in the store until a running [service](Self::service) publishes it. Other commands have
+    /// With the option `entity`, it runs after the kept commands that were sent to this entity before, of any type. Any failure
+    /// but a refusal holds up the later ones. It waits in the store until a running [service](Self::service) publishes it. Other commands have
     /// no order, and [`send`](Self::send) does not wait for kept ones.
-    ///
-    /// For a command without a reply, read the outcome with `post.wait(&id).await?.result::<()>()`.
     ///
     /// # Errors
     ///
@@ -158,8 +157,8 @@ impl Postrider {
     ///
     /// # Errors
     ///
-    /// As [`submit_with`](Self::submit_with). [`Invalid`](crate::ErrorKind::Invalid) if a command with an entity has a delay, and is not
-    /// [unordered](SubmitOptions::unordered).
+    /// As [`submit_with`](Self::submit_with). [`Invalid`](crate::ErrorKind::Invalid) if a command with an entity has an unusable ID or
+    /// a tag, or has a delay and is not [unordered](SubmitOptions::unordered).
     pub async fn send_kept_with<C: Request + Task>(
         &self,
         aggregate_id: &str,
@@ -211,8 +210,15 @@ impl Postrider {
         {
             options = options.with_metadata(metadata)?;
         }
-        if let Some(entity_type) = C::ENTITY_TYPE.filter(|_| options.tag.is_none()) {
-            options = options.with_tag(format_args!("{entity_type}/{aggregate_id}"));
+        if let Some(entity_type) = C::ENTITY_TYPE {
+            check_entity_id(entity_type, aggregate_id)?;
+            if options.tag.is_some() {
+                let why = "a command with an entity has that entity as its tag, so that an erasure finds it; remove `with_tag`";
+                return Err(Error::new(ErrorKind::Invalid, "submit", why));
+            }
+            options = options
+                .with_tag(entity_tag(entity_type, aggregate_id))
+                .with_header(headers::ENTITY_TYPE, entity_type);
         }
         Ok(self.caused(options).with_header(headers::AGGREGATE_ID, aggregate_id.to_owned()))
     }

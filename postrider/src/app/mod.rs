@@ -52,4 +52,5 @@ pub use self::{
     local_steps::{LocalStep, LocalUndo, StepKey},
     service::{EntityCommand, ServiceBuilder},
     task_id::TaskId,
+    tasks::HasResult,
 };

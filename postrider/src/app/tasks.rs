@@ -1,5 +1,7 @@
 //! The methods of the client for tasks.
 
+use serde::de::DeserializeOwned;
+
 use super::{Postrider, TaskId};
 use crate::{
     CancelOutcome, ChangeOutcome, Changes, Error, ErrorKind, HandlerError, PublishError, Result,
@@ -9,6 +11,21 @@ use crate::{
     version::Versions,
     work_queue::{Submitted, TaskError},
 };
+
+/// A task with a result, or a kept command. The derives implement it.
+#[diagnostic::on_unimplemented(
+    message = "the task `{Self}` has no result",
+    note = "add `output = Type` to its `#[task(…)]`, or wait for its end with `wait`"
+)]
+pub trait HasResult: Task {
+    /// The output of the task, or the reply of the command.
+    type Value: DeserializeOwned;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: TaskWithResult> HasResult for T {
+    type Value = T::Output;
+}
 
 impl Postrider {
     /// Submits a task, and waits until the broker has stored it. If the future is dropped, it may have been submitted.
@@ -128,10 +145,7 @@ impl Postrider {
     ///
     /// The error with which the task has failed, [`Conflict`](crate::ErrorClass::Conflict) if it was cancelled or a duplicate,
     /// and those of [`status`](Self::status). For all details, use [`wait`](Self::wait).
-    pub async fn result<T: TaskWithResult>(
-        &self,
-        id: &TaskId<T>,
-    ) -> Result<T::Output, StdHandlerError> {
+    pub async fn result<T: HasResult>(&self, id: &TaskId<T>) -> Result<T::Value, StdHandlerError> {
         self.wait(id)
             .await
             .map_err(TaskError::Store)
@@ -144,10 +158,10 @@ impl Postrider {
     /// # Errors
     ///
     /// As [`result`](Self::result).
-    pub async fn try_result<T: TaskWithResult>(
+    pub async fn try_result<T: HasResult>(
         &self,
         id: &TaskId<T>,
-    ) -> Result<Option<T::Output>, StdHandlerError> {
+    ) -> Result<Option<T::Value>, StdHandlerError> {
         let result = |task: TaskInfo| task.status.is_finished().then(|| task.result()).transpose();
         self.status(id).await.map_err(TaskError::Store).and_then(result).map_err(classify)
     }

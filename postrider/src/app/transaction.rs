@@ -144,6 +144,9 @@ impl Postrider {
     ///
     /// The transaction must be on the database of the store. A running [service](Self::service) with that store sends the
     /// messages within half a second after the commit.
+    ///
+    /// After it has applied the events of an entity, PostgreSQL ends a transaction that sends no statement for 15 seconds, unless it
+    /// has its own `idle_in_transaction_session_timeout`. All other writers of events wait for it.
     pub fn in_transaction<'a>(
         &'a self,
         transaction: &'a mut impl OpenTransaction,

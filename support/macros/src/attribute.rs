@@ -39,7 +39,7 @@ impl Kind {
             Self::Task => {
                 &["output", "stored", "queue", "priority", "unique", "unique_until_started", "tag"]
             }
-            Self::Event => &["key"],
+            Self::Event => &["key", "ignores"],
             Self::Request => &["service", "reply", "idempotent"],
             Self::Command => &["entity", "reply", "idempotent", "kept"],
             Self::Query => &["reply"],
@@ -141,7 +141,7 @@ fn value(option: &str, input: ParseStream<'_>) -> Result<TokenStream> {
             let earlier: Type = input.parse()?;
             quote!(<Self as ::core::convert::From<#earlier>>::from)
         }
-        "formerly" if input.peek(LitStr) => {
+        "formerly" | "ignores" if input.peek(LitStr) => {
             let name: LitStr = input.parse()?;
             quote!([#name])
         }

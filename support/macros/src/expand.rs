@@ -50,6 +50,15 @@ impl Declaration {
             .then(|| implement(quote!(saga::TaskStep), quote!(type Value = #output;)));
         let encoding = self.option("encoding");
         let task = self.kept_task().map(|task| task.expand(item));
+        let has_no_reply = self.kept_task().is_some_and(|task| task.output().is_none());
+        let unit = has_no_reply.then(|| {
+            implement(
+                quote!(app::HasResult),
+                quote!(
+                    type Value = ();
+                ),
+            )
+        });
         let route = self.option("kept").map(|_| {
             quote! {
                 fn route<S: ::core::clone::Clone + ::core::marker::Send + ::core::marker::Sync + 'static>(
@@ -63,7 +72,7 @@ impl Declaration {
         let route = quote!(#(#route)*);
         let entity =
             self.option("entity").map(|_| implement(quote!(app::EntityCommand), route.clone()));
-        quote! { #own #result #step #task #(#entity)* #(::postrider::encoded!(#encoding: #message);)* }
+        quote! { #own #result #unit #step #task #(#entity)* #(::postrider::encoded!(#encoding: #message);)* }
     }
 
     /// Returns the stored task that a kept command also is.
@@ -155,9 +164,11 @@ impl Declaration {
         let (name, has_key) = (&self.name, self.options.contains_key("key"));
         let key = self.option("key").filter(|field| !field.is_empty());
         let history = self.history(&quote!(VERSION), &quote!(event));
+        let ignored = self.option("ignores");
         quote! {
             const TYPE: &'static str = #name;
             const DECLARES_KEY: ::core::option::Option<bool> = ::core::option::Option::Some(#has_key);
+            #(const IGNORED_FIELDS: &'static [&'static str] = &#ignored;)*
             #history
             #(fn aggregate_id(&self) -> ::core::option::Option<::std::borrow::Cow<'_, str>> {
                 ::core::option::Option::Some(::std::string::ToString::to_string(&self.#key).into())

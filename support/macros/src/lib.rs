@@ -35,6 +35,8 @@ pub fn task(item: TokenStream) -> TokenStream {
 /// For an event that an entity publishes, a bare `key` means the ID of that entity. A durable subscription to an event with a key
 /// must choose `ordered_by_key` or `unordered`.
 ///
+/// `ignores = ["name"]` lists the fields that stored events may have although the type lacks them, such as removed ones.
+///
 /// It also has the options `version`, `earlier`, `formerly` and `encoding` of [`Task`](macro@Task).
 #[proc_macro_derive(Event, attributes(event))]
 pub fn event(item: TokenStream) -> TokenStream {

@@ -135,7 +135,8 @@ impl Samples {
             folders,
             version,
             value: to_json(example),
-            packed: Codec::MessagePack.encode(example).ok(),
+            packed: postrider_patterns::codec::keeping_plain(|| Codec::MessagePack.encode(example))
+                .ok(),
             reread,
             dropped: Vec::new(),
             content_of: None,
@@ -247,7 +248,10 @@ fn unconverted<T: Serialize + DeserializeOwned>() -> Reread {
 }
 
 fn to_json(value: &impl Serialize) -> Result<Value, CodecError> {
-    Codec::decode(Some(JSON), &Codec::Json.encode(value)?)
+    Codec::decode(
+        Some(JSON),
+        &postrider_patterns::codec::keeping_plain(|| Codec::Json.encode(value))?,
+    )
 }
 
 /// The codec also reads the byte order marks of editors.

@@ -26,7 +26,7 @@ impl Event for Counted {
     const TYPE: &'static str = "counted";
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Counter(u64);
 
 impl Aggregate for Counter {

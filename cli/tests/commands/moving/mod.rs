@@ -239,8 +239,13 @@ async fn a_projection_fills_its_new_tables_from_the_first_event() {
                 Ok(())
             }
         };
-        let totals =
-            Projection::of_tables::<Account, _>("totals", None, post.store().unwrap(), handler);
+        let totals = Projection::of_tables::<Account, _>(
+            "totals",
+            None,
+            "Totals",
+            post.store().unwrap(),
+            handler,
+        );
         let running = totals.unwrap().start().await.unwrap();
         let count = timeout(TIMEOUT, calls.recv()).await.unwrap().unwrap();
         running.stop(TIMEOUT).await;

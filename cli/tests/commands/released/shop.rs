@@ -243,7 +243,7 @@ pub(crate) async fn set_aside(store: &Arc<dyn Store>, message: Message, count: u
 async fn add_subjects(store: &Arc<dyn Store>) {
     let keyring = Keyring::new(&Keys::from_text(&Keys::new_line().unwrap()).unwrap(), store);
     keyring.subject("ann").seal(&7).await.unwrap();
-    keyring.subject("bob").erase().await.unwrap();
+    keyring.subject("bob").even_if_unknown().erase().await.unwrap();
 }
 
 async fn remove_a_dead_letter(transport: &Arc<dyn Transport>, service: &RunningService) {

@@ -52,7 +52,7 @@ enum AccountEvent {
 }
 
 /// The account of an earlier deploy.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct FirstAccount {
     owner: String,
     balance: u64,
@@ -67,13 +67,10 @@ impl Aggregate for FirstAccount {
     }
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Account {
     owner: String,
     balance: u64,
-    /// The events after the snapshot. Only this reveals an unreadable snapshot, because it is no error.
-    #[serde(skip)]
-    replayed: u64,
 }
 
 impl Aggregate for Account {
@@ -86,7 +83,6 @@ impl Aggregate for Account {
             AccountEvent::Opened(opened) => self.owner.clone_from(&opened.owner),
             AccountEvent::Deposited(deposit) => self.balance += deposit.cents,
         }
-        self.replayed += 1;
     }
 }
 
@@ -200,9 +196,9 @@ async fn assert_entities(store: &Arc<dyn Store>) {
 
     // The snapshot of `bob` is that of the earlier deploy, which has counted euros.
     let accounts = accounts(store);
-    for (id, state) in [("ann", ("Ann", 130, 1)), ("bob", ("", 200, 1)), ("erased", ("", 0, 0))] {
+    for (id, state) in [("ann", ("Ann", 130)), ("bob", ("", 200)), ("erased", ("", 0))] {
         let account = accounts.load(id).await.unwrap();
-        assert_eq!((&*account.owner, account.balance, account.replayed), state, "{id}");
+        assert_eq!((&*account.owner, account.balance), state, "{id}");
     }
     assert_eq!(accounts.load_at("ann", 1).await.unwrap().balance, 100);
     assert_eq!(accounts.position("ann").await.unwrap(), 6);

@@ -25,11 +25,15 @@ pub(crate) async fn write(post: &Postrider) {
         Sealed::from_plain(&"3 Open Lane".to_owned()).unwrap(),
     ];
     for (key, codec) in CODECS {
-        let item = ItemChange::put(KIND, key, codec.encode(&addresses).unwrap());
+        let item = ItemChange::put(
+            KIND,
+            key,
+            postrider::codec::keeping_plain(|| codec.encode(&addresses)).unwrap(),
+        );
         post.commit(Changes::new().item(item)).await.unwrap();
     }
     for subject in ["customer/erased", "customer/marked"] {
-        post.subject(subject).erase().await.unwrap();
+        post.subject(subject).even_if_unknown().erase().await.unwrap();
     }
 }
 

@@ -1,4 +1,4 @@
-//! The program in both releases. The new one adds refunds, and a version of each projection.
+//! The program in both releases. The new one adds refunds, a field of deposits, and a version of each projection.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,6 +18,9 @@ use crate::{
 pub(super) const NO_MONEY: &str = "NO_MONEY";
 pub(super) const FROZEN: &str = "FROZEN";
 
+/// With this code, `invalid` is no answer, and still needs no retries.
+pub(super) const BROKEN: &str = postrider::error::codes::MALFORMED;
+
 /// The version and the balance of the account after a command.
 pub(super) type Reply = (u64, i64);
 
@@ -33,7 +36,7 @@ pub(super) struct Withdraw(pub(super) Booking);
 #[command("refund", entity = "account", reply = Reply, kept)]
 pub(super) struct Refund(pub(super) Booking);
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Account<const IS_NEW: bool> {
     balance: i64,
 }
@@ -53,7 +56,7 @@ impl<const IS_NEW: bool> Aggregate for Account<IS_NEW> {
 }
 
 pub(super) fn amount(booking: Booking) -> i64 {
-    if booking.kind == Kind::Withdrawal { -1 } else { 1 }
+    if booking.kind == Kind::Withdrawal { -1 } else { i64::from(!booking.has_fee) }
 }
 
 /// The numbers of the bookings of one account.
@@ -111,8 +114,13 @@ fn book<const IS_NEW: bool>(
             return Err(HandlerError::transient("the exchange rates are missing"));
         }
         Some(Fate::Dies) => return Err(HandlerError::invalid("it is frozen").with_code(FROZEN)),
+        Some(Fate::Breaks) if !world.ledger().repaired.contains(&booking.number) => {
+            return Err(HandlerError::invalid("the rates are damaged").with_code(BROKEN));
+        }
         _ => {}
     }
+    let has_fee = IS_NEW && booking.kind == Kind::Deposit && booking.number.is_multiple_of(3);
+    let booking = Booking { has_fee, ..booking };
     if account.balance + amount(booking) < 0 {
         return Err(HandlerError::rejected(NO_MONEY, "the balance is too low"));
     }

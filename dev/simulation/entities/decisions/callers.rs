@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::{join, join_all};
-use postrider::{ErrorKind, Projection, PublishError, RpcError, prelude::*};
+use postrider::{
+    ErrorKind, Projection, PublishError, RpcError,
+    dead_letters::{DeadLetterFilter, DeadLetters, RedriveOptions},
+    prelude::*,
+};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    bank::{Account, Deposit, Group, Refund, Reply, Statement, Withdraw, group_of},
+    bank::{Account, BROKEN, Deposit, Group, Refund, Reply, Statement, Withdraw, group_of},
     plan::{ACCOUNTS, Act, Command, Fate},
     promises::{self, REBUILT_LIST, TAKEOVER},
     world::{Sent, World},
@@ -24,6 +28,9 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(8);
 
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// They last longer than all faults.
+const MAX_LOOKS: usize = 300;
+
 /// The idempotency key of a command, or the ID of its task.
 pub(super) fn id_of(booking: Booking) -> String {
     format!("booking-{}", booking.number)
@@ -35,7 +42,7 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, command:
     let post = post.with_metadata(&number).unwrap();
     let is_known = command.kind != Kind::Refund || world.ledger().has_refunds;
     let kind = if is_known { command.kind } else { Kind::Deposit };
-    let booking = Booking { number, account: command.account, kind };
+    let booking = Booking::new(number, command.account, kind);
     let began = world.now();
     let answer = match command.kept {
         Some(_) => insist(async || send_kept(world, &post, booking).await.map(|()| None)).await,
@@ -47,8 +54,30 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, command:
             sleep(pause).await;
             insist(async || post.tasks().await?.cancel(&id_of(booking).into()).await).await;
         }
+        Some(Fate::Breaks) => Box::pin(redrive(world, &post, booking)).await,
         Some(_) => {}
         None => read(world, &post, booking.account).await,
+    }
+}
+
+/// Lets a command hold its line for a moment, and then corrects the cause and redrives it.
+async fn redrive(world: &World, post: &Postrider, booking: Booking) {
+    let id = id_of(booking);
+    for _ in 0..MAX_LOOKS {
+        sleep(2 * SECOND).await;
+        let task = insist(async || post.tasks().await?.get(&id.clone().into()).await)
+            .await
+            .expect("an accepted command");
+        if task.error.as_ref().is_some_and(|error| error.code() == BROKEN) {
+            world.ledger().repaired.push(booking.number);
+            let id = id.clone();
+            let filter = DeadLetterFilter::all()
+                .matching(move |dead| dead.message().message_id.as_deref() == Some(&id));
+            let letters = DeadLetters::of(post.transport(), task.queue);
+            let _repeated = letters.redrive(&filter, RedriveOptions::default()).await;
+        } else if task.status.is_finished() {
+            return;
+        }
     }
 }
 

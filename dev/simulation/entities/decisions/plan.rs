@@ -45,8 +45,10 @@ pub(super) enum Fate {
     Runs,
     /// Its first run fails.
     IsRetried,
-    /// Each run fails.
+    /// Each run is refused.
     Dies,
+    /// It fails without an answer, until its sender corrects the cause and redrives it.
+    Breaks,
     /// Its sender cancels it after this time. Its first run fails, so that it may still wait then.
     IsCancelled(Duration),
 }
@@ -93,7 +95,7 @@ impl Plan {
 
 fn command(dice: &Dice) -> Command {
     let cancelled = Fate::IsCancelled(Duration::from_millis(dice.pick(&[0, 50, 500])));
-    let fate = dice.pick(&[Fate::IsRetried, Fate::IsRetried, Fate::Dies, cancelled]);
+    let fate = dice.pick(&[Fate::IsRetried, Fate::Breaks, Fate::Dies, cancelled]);
     let fate = if dice.one_in(3) { fate } else { Fate::Runs };
     Command {
         at: dice.time(),

@@ -23,7 +23,7 @@ use crate::{
     entities::{
         account::{Booking, Kind},
         promises::{DERIVED_DATA, ONE_COMMAND, OWN_COMMAND},
-        world::overlap,
+        world::{Span, overlap},
     },
     repairs::observer,
 };
@@ -35,13 +35,16 @@ const ERASURE: &str = "erasure";
 const REJECTION: &str = "a command is rejected";
 const AFTER_RETRY: &str = "a kept command waits for a retry";
 const AFTER_DEATH: &str = "a kept command follows a dead letter";
+const AFTER_REDRIVE: &str = "a kept command waits for the redrive of a failed one";
+const FEE: &str = "an event has a field that the old release lacks";
+const ERASED_COMMAND: &str = "an erasure cancels a kept command";
 const AFTER_CANCELLATION: &str = "a kept command follows a cancelled one";
 const OTHER_SENDER: &str = "a kept command follows one of another sender and type";
 pub(super) const REBUILT_LIST: &str = "rows are read during a rebuild";
 pub(super) const TAKEOVER: &str = "a new version is listed while the old one runs";
 
 /// Each must occur in the fixed seeds.
-pub(super) const SITUATIONS: [&str; 12] = [
+pub(super) const SITUATIONS: [&str; 15] = [
     ONE_COMMAND,
     OWN_COMMAND,
     REFUSAL,
@@ -50,6 +53,9 @@ pub(super) const SITUATIONS: [&str; 12] = [
     REJECTION,
     AFTER_RETRY,
     AFTER_DEATH,
+    AFTER_REDRIVE,
+    FEE,
+    ERASED_COMMAND,
     AFTER_CANCELLATION,
     OTHER_SENDER,
     REBUILT_LIST,
@@ -57,7 +63,8 @@ pub(super) const SITUATIONS: [&str; 12] = [
 ];
 
 /// The kinds of which no item may remain.
-const TRANSIENT_KINDS: [&str; 4] = [
+const TRANSIENT_KINDS: [&str; 5] = [
+    "postrider.erased_letters",
     "postrider.lined_command",
     "postrider.line_head",
     "postrider.line_check",
@@ -153,7 +160,12 @@ async fn final_answer(world: &World, sent: &Sent) -> Result<Reply, String> {
     if let Some(answer) = &sent.answer {
         if answer.is_ok() {
             let again = send(world, &post, booking).await;
-            world.demand(again.as_ref().is_ok_and(|again| again == answer), ONE_COMMAND, || {
+            let is_gone = |again: &Result<Reply, String>| {
+                again.as_ref().is_err_and(|code| code == codes::ERASED)
+                    && may_be_erased(world, sent)
+            };
+            let is_right = |again| is_gone(again) || (again == answer && !is_erased(world, sent));
+            world.demand(again.as_ref().is_ok_and(is_right), ONE_COMMAND, || {
                 format!("{booking:?} has got {answer:?}, and then {again:?}")
             });
         }
@@ -161,33 +173,51 @@ async fn final_answer(world: &World, sent: &Sent) -> Result<Reply, String> {
     }
     let task = post.tasks().await.expect("a store").get(&id_of(booking).into()).await;
     let task = task.expect("a store").expect("the record of an accepted command");
+    let is_blank = task.tag.is_none() && task.preview("").is_empty() && task.failures.is_empty();
+    world.demand(is_blank || !is_erased(world, sent), ERASURE, || {
+        format!("{sent:?} has left {task:?}")
+    });
     match (task.status, &task.error) {
-        (StoredStatus::Done, _) => Ok(task.result().expect("a reply")),
-        (StoredStatus::Failed, Some(error)) => Err(error.code().to_owned()),
+        (StoredStatus::Done, None) => Ok(task.result().expect("a reply")),
+        (StoredStatus::Done | StoredStatus::Failed, Some(error)) => Err(error.code().to_owned()),
         (status, _) => Err(status.to_string()),
     }
 }
 
+fn may_be_erased(world: &World, sent: &Sent) -> bool {
+    world.has_erasure(sent.booking.account, &(sent.span.start..Duration::MAX))
+}
+
+/// Whether an erasure has begun after its answer, or after the store has accepted a kept one.
+fn is_erased(world: &World, sent: &Sent) -> bool {
+    let follows = |(account, span): &(usize, Span)| {
+        *account == sent.booking.account && span.start > sent.span.end
+    };
+    world.ledger().erasures.iter().any(follows)
+}
+
 /// A success has one event, unless that was erased, and a failure has none.
 fn judge_command(world: &World, sent: &Sent, log: &Log) {
-    let Sent { booking, span, answer } = sent;
+    let Sent { booking, answer, .. } = sent;
     let fate = world.plan.commands[booking.number].kept;
     let own = log.iter().filter(|(stored, _)| stored.account == booking.account);
     let states = own.scan(0, |balance, (stored, event)| {
         *balance += amount(*stored);
         Some((stored, (event.version, *balance)))
     });
-    let found: Vec<_> = states.filter(|(stored, _)| *stored == booking).map(|it| it.1).collect();
-    let may_be_erased = world.has_erasure(booking.account, &(span.start..Duration::MAX));
-    let is_erased = fate.is_none()
-        && world
-            .ledger()
-            .erasures
-            .iter()
-            .any(|(account, erasure)| *account == booking.account && erasure.start > span.end);
+    let found: Vec<_> =
+        states.filter(|(stored, _)| stored.number == booking.number).map(|it| it.1).collect();
+    let may_be_erased = may_be_erased(world, sent);
+    note_if(log.iter().any(|(stored, _)| stored.has_fee), FEE);
+    note_if(is_erased(world, sent), ERASURE);
+    world.demand(found.is_empty() || !is_erased(world, sent), ERASURE, || {
+        format!("{sent:?} has the events {found:?}")
+    });
     let is_right = match answer.as_ref().expect("a final answer") {
-        Ok(_) if is_erased => {
-            note(ERASURE);
+        // It may have run during the erasure.
+        Err(code) if code == codes::ERASED => may_be_erased && found.len() <= 1,
+        Err(code) if code == StoredStatus::Cancelled.as_str() && may_be_erased => {
+            note_if(fate == Some(Fate::Runs), ERASED_COMMAND);
             found.is_empty()
         }
         Ok(reply) => {
@@ -209,7 +239,8 @@ fn judge_command(world: &World, sent: &Sent, log: &Log) {
 
 /// The store has accepted `first` before `second` was sent.
 fn judge_order(world: &World, first: &Sent, second: &Sent, log: &Log) {
-    let runs = world.ledger().runs.clone();
+    // A command that an erasure has cancelled can still call its function, without an effect.
+    let runs = if may_be_erased(world, first) { Vec::new() } else { world.ledger().runs.clone() };
     let [earlier, later] = [first, second].map(|sent| sent.booking.number);
     for (what, order) in [("run", runs), ("event", numbers(log, first.booking.account))] {
         let [one, other] = [earlier, later].map(|number| order.iter().position(|it| *it == number));
@@ -221,6 +252,7 @@ fn judge_order(world: &World, first: &Sent, second: &Sent, log: &Log) {
     if matches!(second.answer, Some(Ok(_))) && other.at < one.at + Duration::from_millis(400) {
         let code = first.answer.as_ref().and_then(|answer| answer.as_ref().err());
         note_if(one.kept == Some(Fate::IsRetried), AFTER_RETRY);
+        note_if(one.kept == Some(Fate::Breaks) && code.is_none(), AFTER_REDRIVE);
         note_if(code.is_some_and(|code| code == FROZEN), AFTER_DEATH);
         note_if(code.is_some_and(|code| code == "cancelled"), AFTER_CANCELLATION);
         let has_other_type = first.booking.kind != second.booking.kind;

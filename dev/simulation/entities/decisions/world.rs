@@ -34,6 +34,8 @@ pub(super) struct Ledger {
     pub(super) sent: Vec<Sent>,
     /// The numbers of the commands, in the order in which their function has first run.
     pub(super) runs: Vec<usize>,
+    /// The numbers of the commands that no longer break.
+    pub(super) repaired: Vec<usize>,
     /// With their accounts.
     pub(super) erasures: Vec<(usize, Span)>,
     /// The promises that have broken, with the reasons.

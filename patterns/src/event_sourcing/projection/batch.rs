@@ -57,6 +57,7 @@ impl Batching {
 /// One call of a handler.
 pub(super) struct Batch {
     projection: String,
+    has_transaction: bool,
     /// By kind and key. `None` for a single event, whose handler may well read the old row after it has prepared the new one.
     rows: Option<Mutex<BTreeMap<(String, String), Row>>>,
     outdated: CancellationToken,
@@ -78,10 +79,12 @@ impl Batch {
     pub(super) async fn run<F: Future>(
         projection: &str,
         events: usize,
+        has_transaction: bool,
         handler: F,
     ) -> Option<(F::Output, BTreeSet<String>)> {
         let batch = Arc::new(Self {
             projection: projection.to_owned(),
+            has_transaction,
             rows: (events > 1).then(Mutex::default),
             outdated: CancellationToken::new(),
             views: Mutex::default(),
@@ -108,6 +111,11 @@ impl Batch {
 /// Returns whether the caller is the handler of this projection.
 pub(super) fn is_within(projection: &str) -> bool {
     CURRENT.try_with(|batch| batch.projection == projection).unwrap_or(false)
+}
+
+/// Returns whether the caller is within the transaction of a projection of tables.
+pub(super) fn has_transaction() -> bool {
+    CURRENT.try_with(|batch| batch.has_transaction).unwrap_or(false)
 }
 
 /// Call it with what the store has for a row. It never ends if that is outdated, because a handler could ignore an error.

@@ -7,7 +7,7 @@ use postrider_core::{Env, Error, ErrorKind, Result};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Definition, Projection, ProjectionFailure, ProjectionStatus, newest_position,
+    Definition, Projection, ProjectionFailure, ProjectionStatus, batch, newest_position,
     scope::{Scope, has_passed, until_passed},
 };
 use crate::{background::query_scope, consumer::Context, store::Store};
@@ -38,6 +38,11 @@ impl Projection {
         name: &str,
         cause: Option<&Context>,
     ) -> Result<()> {
+        if batch::has_transaction() {
+            let why = "a projection cannot wait for another one within its transaction; compute the value from the event";
+            let error = Error::new(ErrorKind::Invalid, "query", why);
+            return Err(error.with_context("projection", name).with_outage_mark(false));
+        }
         let end = newest_position(&**store).await?;
         if has_passed(&**store, name, end).await? {
             return Ok(());
@@ -51,6 +56,7 @@ impl Projection {
                 loop {
                     check_moves(store, name).await?;
                     sleep(CHECK_INTERVAL).await;
+                    check_runs(store, name).await?;
                 }
             };
             tokio::select! {
@@ -125,6 +131,24 @@ async fn check_moves(store: &Arc<dyn Store>, name: &str) -> Result<()> {
     if has_other_version {
         query_scope::leave_to_others(&error);
     }
+    Err(error)
+}
+
+/// Fails if another version has taken the place of the projection.
+async fn check_runs(store: &Arc<dyn Store>, name: &str) -> Result<()> {
+    if Projection::status(store, name).await?.is_none_or(|status| status.has_instances) {
+        return Ok(());
+    }
+    let definitions = Definition::read_all(&**store).await?;
+    let Some(definition) = definitions.get(name) else { return Ok(()) };
+    if running_version(store, name, definition, &definitions).await?.is_none() {
+        return Ok(());
+    }
+    let why = "this version of the projection has stopped, and another one runs; read the rows of that version";
+    let error = Error::new(ErrorKind::Unavailable, "query", why)
+        .with_context("projection", name)
+        .with_outage_mark(false);
+    query_scope::leave_to_others(&error);
     Err(error)
 }
 

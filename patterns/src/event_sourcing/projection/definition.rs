@@ -20,6 +20,11 @@ pub(crate) struct Definition {
     /// The name that all versions of the rows share, or that of the projection that tables replace.
     pub(crate) family: Option<String>,
     pub(crate) version: u32,
+    /// One of these two can change in a deploy. If both differ, another projection has the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) service: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rust_type: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +82,16 @@ impl Definition {
             return Ok(false);
         };
         let stored: Self = decode(&item.data)?;
+        if let (Some(service), Some(rust_type)) = (&stored.service, &stored.rust_type)
+            && self.service.as_ref().is_some_and(|own| own != service)
+            && self.rust_type != stored.rust_type
+        {
+            let why = format!(
+                "the type {rust_type} of the service '{service}' has this name already; choose another `NAME`. To rename both the \
+                 service and the path of the type, use two deploys"
+            );
+            return Err(mismatch(projection, why));
+        }
         let difference = if stored.streams != self.streams {
             format!("the stored projection follows the entities '{}'", stored.streams)
         } else if stored.output != self.output {
@@ -94,9 +109,7 @@ impl Definition {
         let why = format!(
             "{difference}; {change}, or delete the projection with `postrider projections remove`"
         );
-        Err(Error::new(ErrorKind::Mismatch, "project", why)
-            .with_context("projection", projection)
-            .with_outage_mark(false))
+        Err(mismatch(projection, why))
     }
 
     /// Call it before any event is read, so that each later erasure knows the projection.
@@ -112,4 +125,10 @@ impl Definition {
             )))
             .await
     }
+}
+
+fn mismatch(projection: &str, why: String) -> Error {
+    Error::new(ErrorKind::Mismatch, "project", why)
+        .with_context("projection", projection)
+        .with_outage_mark(false)
 }

@@ -2,15 +2,19 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use postrider_core::Result;
 
 use super::{Call, Checkpoint, Definition, Output, Projection, erasures};
 use crate::{
-    error::HandlerError,
-    event_sourcing::{Aggregate, Recorded, aggregate::stream_prefix, recorded::decode},
+    consumer::catch_panic,
+    error::{HandlerError, codes},
+    event_sourcing::{Aggregate, Recorded, aggregate::stream_prefix, recorded::Decoder},
     pubsub::all_types,
     store::{Changes, ItemChange, Store, kinds::ERASURE},
     version::Tolerance,
@@ -35,6 +39,8 @@ pub struct Inputs<E> {
     /// With the checkpoint after the whole batch.
     changes: Changes,
     has_erasure: bool,
+    /// Whether the last input that was taken is [`Input::Clear`].
+    is_clearing: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -48,6 +54,8 @@ impl<E> Iterator for Inputs<E> {
     type Item = Input<E>;
 
     fn next(&mut self) -> Option<Input<E>> {
+        self.is_clearing
+            .store(matches!(self.rest.front(), Some(Waiting { input: Input::Clear, .. })), Relaxed);
         let Waiting { input, notice, .. } = self.rest.pop_front()?;
         self.has_erasure |= notice.is_some();
         self.changes.items.extend(notice);
@@ -79,6 +87,7 @@ impl Projection {
     pub fn of_tables<A, F>(
         name: &str,
         replaces: Option<&str>,
+        rust_type: &str,
         store: &Arc<dyn Store>,
         handler: impl Fn(Inputs<A::Event>) -> F + Send + Sync + 'static,
     ) -> Result<Self>
@@ -92,6 +101,8 @@ impl Projection {
             fields: BTreeSet::new(),
             family: replaces.map(str::to_owned),
             version: 0,
+            service: None,
+            rust_type: Some(rust_type.to_owned()),
         };
         Ok(Self::of_entities::<A, F>(name, definition, store, handler))
     }
@@ -123,11 +134,11 @@ impl Projection {
                     position: 0,
                     notice: None,
                 }));
+                let mut decoder = Decoder::new(&**store, strict);
                 for stored in events {
                     let position = stored.position;
                     if definition.follows(&stored.stream) {
-                        let input =
-                            Input::Event(Recorded { event: decode(&stored, strict)?, stored });
+                        let input = Input::Event(decoder.recorded(stored).await?);
                         rest.push_back(Waiting { input, position, notice: None });
                     } else if let Some((id, notice)) =
                         erasures::take(&**store, name, &stored).await?
@@ -142,7 +153,18 @@ impl Projection {
                 if rest.is_empty() {
                     return Ok(store.commit(changes).await?);
                 }
-                handler(Inputs { rest, changes, has_erasure: false }).await
+                let is_clearing = Arc::<AtomicBool>::default();
+                let inputs = Inputs {
+                    rest,
+                    changes,
+                    has_erasure: false,
+                    is_clearing: Arc::clone(&is_clearing),
+                };
+                let handled = catch_panic(async { handler(inputs).await }).await;
+                handled.map_err(|error| match is_clearing.load(Relaxed) {
+                    true => error.with_code(codes::NOT_CLEARED),
+                    false => error,
+                })
             })
         }));
         projection

@@ -5,7 +5,7 @@ use postrider_core::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    error::{HandlerError, truncate},
+    error::{HandlerError, codes, truncate},
     store::{ItemChange, Store, StoredEvent, decode, encode, kinds::PROJECTION_FAILURE},
 };
 
@@ -31,6 +31,9 @@ pub struct ProjectionFailure {
     pub since: DateTime<Utc>,
     /// When the last of them failed.
     pub last_at: DateTime<Utc>,
+    /// Whether `SqlProjection::clear` fails, before that event. The event then cannot be skipped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_clearing: bool,
 }
 
 impl ProjectionFailure {
@@ -50,6 +53,7 @@ impl ProjectionFailure {
             attempts: earlier.map_or(1, |earlier| earlier.attempts + 1),
             since: earlier.map_or(now, |earlier| earlier.since),
             last_at: now,
+            is_clearing: error.code() == codes::NOT_CLEARED,
         }
     }
 
@@ -76,6 +80,9 @@ impl fmt::Display for ProjectionFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { position, stream, version, attempts, error, .. } = self;
         let plural = if *attempts == 1 { "" } else { "s" };
+        if self.is_clearing {
+            return write!(f, "fails in its function `clear`, {attempts} attempt{plural}: {error}");
+        }
         write!(
             f,
             "fails on the event at position {position} ({stream}, version {version}), {attempts} attempt{plural}: {error}"

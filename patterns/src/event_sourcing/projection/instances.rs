@@ -26,7 +26,7 @@ const LIFETIME: TimeDelta = TimeDelta::seconds(25);
 const RETENTION: TimeDelta = TimeDelta::days(1);
 
 /// A start does not wait longer for its store.
-const START_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
 struct Record {

@@ -19,19 +19,19 @@ mod task;
 use std::{
     collections::BTreeSet,
     fmt,
-    future::ready,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
+use tokio::time::timeout;
 
-use super::Recorded;
+use super::{Recorded, recorded::Decoder};
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running},
     error::HandlerError,
-    pubsub::{EventSet, all_types},
+    pubsub::{EventSet, all_types, has_type},
     store::{Changes, EventQuery, Lease, Store, StoredEvent},
     version::Tolerance,
 };
@@ -45,7 +45,10 @@ pub use self::{
     failure::ProjectionFailure,
     status::ProjectionStatus,
 };
-use self::{instances::Instance, task::ProjectionTask};
+use self::{
+    instances::{Instance, START_TIMEOUT},
+    task::ProjectionTask,
+};
 
 /// The time after which another process takes over from one that has crashed. With the pause between its attempts, it is
 /// below 10 seconds.
@@ -54,6 +57,9 @@ const LEASE: Duration = Duration::from_secs(9);
 type Handler = Arc<
     dyn Fn(Call, &Arc<Tolerance>) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync,
 >;
+
+/// Fails with a mismatch if the stored rows do not suit the projection.
+type CheckRows = fn(Arc<dyn Store>) -> BoxFuture<'static, Result<()>>;
 
 /// One batch for a [`Handler`].
 struct Call {
@@ -140,6 +146,7 @@ pub struct Projection {
     instance: Instance,
     handler: Option<Handler>,
     max_events: usize,
+    check_rows: Option<CheckRows>,
 }
 
 impl Projection {
@@ -152,7 +159,7 @@ impl Projection {
             types: BTreeSet::new(),
             definition: None,
         };
-        Self { instance, handler: None, max_events: 500 }
+        Self { instance, handler: None, max_events: 500, check_rows: None }
     }
 
     /// Sets the handler. It receives the events that belong to `E`, and must commit the checkpoint.
@@ -170,22 +177,38 @@ impl Projection {
         E: EventSet,
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let store = self.store();
+        let shared = Arc::new((self.store(), handler));
         self.instance.types = all_types::<E>();
         self.handler =
             Some(Arc::new(move |Call { events, changes: checkpoint, .. }, tolerance| {
-                let events = events
-                    .into_iter()
-                    .filter_map(|event| Recorded::decode(event, tolerance).transpose());
-                match events.collect::<Result<Vec<_>>>() {
-                    Ok(events) if events.is_empty() => {
-                        let store = Arc::clone(&store);
-                        Box::pin(async move { Ok(store.commit(checkpoint).await?) })
+                let (shared, tolerance) = (Arc::clone(&shared), Arc::clone(tolerance));
+                Box::pin(async move {
+                    let (store, handler) = &*shared;
+                    let mut decoder = Decoder::new(&**store, &tolerance);
+                    let mut own = Vec::new();
+                    for stored in events {
+                        if has_type::<E>(&stored.event_type) {
+                            own.push(decoder.recorded(stored).await?);
+                        }
                     }
-                    Ok(events) => Box::pin(handler(events, checkpoint)),
-                    Err(error) => Box::pin(ready(Err(error.into()))),
-                }
+                    if own.is_empty() {
+                        return Ok(store.commit(checkpoint).await?);
+                    }
+                    handler(own, checkpoint).await
+                })
             }));
+        self
+    }
+
+    pub(super) fn checking_rows(self, check: CheckRows) -> Self {
+        Self { check_rows: Some(check), ..self }
+    }
+
+    /// Records the service in its definition, if it has one.
+    pub(crate) fn of_service(mut self, service: &str) -> Self {
+        if let Some(definition) = &mut self.instance.definition {
+            Arc::make_mut(definition).service = Some(service.to_owned());
+        }
         self
     }
 
@@ -213,7 +236,20 @@ impl Projection {
     /// Fails if the store has rows of another definition.
     pub(crate) fn announce(&self) -> impl Future<Output = Result<()>> + use<> {
         let instance = self.instance.clone();
-        async move { instance.announce_early().await }
+        let checking = self.check_rows.map(|check| check(self.store()));
+        async move {
+            if let Some(checking) = checking
+                && let Ok(Err(error)) = timeout(START_TIMEOUT, checking).await
+                && error.kind() == ErrorKind::Mismatch
+            {
+                // That of the definition names the fields.
+                if let Some(definition) = &instance.definition {
+                    definition.check(&*instance.store, &instance.projection).await?;
+                }
+                return Err(error);
+            }
+            instance.announce_early().await
+        }
     }
 
     /// Whether it follows one type of entity.

@@ -44,6 +44,7 @@ impl Projection {
     ///
     /// - [`ErrorKind::NotFound`] if no projection with this name has run, or there is no event at `position`
     /// - [`ErrorKind::Conflict`] if the projection has passed the event, or has not handled all earlier ones
+    /// - [`ErrorKind::Invalid`] if it fails to clear its tables
     /// - the errors of the store
     pub async fn skip(store: &Arc<dyn Store>, name: &str, position: u64) -> Result<StoredEvent> {
         let failed = |kind, reason: String| {
@@ -53,6 +54,11 @@ impl Projection {
         };
         if !Self::has_run(&**store, name).await? {
             return Err(failed(ErrorKind::NotFound, "no projection has this name".to_owned()));
+        }
+        let failure = Self::status(store, name).await?.and_then(|status| status.failure);
+        if failure.is_some_and(|failure| failure.is_clearing) {
+            let why = "the projection fails in its function `clear`, and not on an event; correct that function";
+            return Err(failed(ErrorKind::Invalid, why.to_owned()));
         }
         let mut attempts = 0;
         loop {

@@ -13,7 +13,7 @@ use postrider_core::{Env, Error, ErrorKind, Escaped, Result, sync::lock};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Call, Checkpoint, Handler, ProjectionFailure,
+    Call, Checkpoint, Handler, Output, ProjectionFailure,
     batch::{Batch, Batching},
     handover::{self, Next},
     history::History,
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     background::{Backoff, key_scope::KeyScope},
     consumer::{Count, Counters, LoopControl, PauseSwitch, State, catch_panic},
-    error::{ErrorClass, HandlerError},
+    error::{ErrorClass, HandlerError, codes},
     store::{
         Board, Changes, ItemChange, Lease, Reporter, Store, StoredEvent, Topics,
         kinds::{LAST_REBUILD, PROJECTION_PAUSE, VIEW},
@@ -299,6 +299,10 @@ impl ProjectionTask {
                 }
                 Err(error) => {
                     self.counters.last_failure.set(self.store.timestamp(), &error);
+                    if error.code() == codes::NOT_CLEARED {
+                        failed.may_be_stored = true;
+                        return self.report_event(&error, &first, before).await;
+                    }
                     (failed.first, failed.position) = (first.position, last.position);
                     if count > 1 {
                         return self.report_batch(&error, count, &first, &last).await;
@@ -409,7 +413,11 @@ impl ProjectionTask {
         let position = call.events.last().map_or(0, |event| event.position);
         let count = call.events.iter().filter(|event| self.instance.handles(event)).count();
         let handling = catch_panic(async { (self.handler)(call, &self.counters.tolerance).await });
-        let Some((handled, written)) = Batch::run(&self.name, count, handling).await else {
+        let has_transaction =
+            self.instance.definition.as_ref().is_some_and(|it| it.output == Output::Tables);
+        let Some((handled, written)) =
+            Batch::run(&self.name, count, has_transaction, handling).await
+        else {
             let mut batching = lock(&self.batching);
             *batching = batching.smaller();
             tracing::warn!(

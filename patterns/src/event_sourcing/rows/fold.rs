@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use postrider_core::{Error, Result};
+use postrider_core::{Error, ErrorKind, Result};
 
 use super::{EventOf, StoredRow, ViewRow, definition, projection_name};
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
         projection::{Input, Inputs},
     },
     message::derived_id,
-    store::{Changes, ItemChange, ItemQuery, Store, kinds::CONTRIBUTION, visit_items},
+    store::{Changes, ItemChange, ItemQuery, Scan, Store, kinds::CONTRIBUTION, visit_items},
 };
 
 /// What happens to one row.
@@ -36,8 +36,18 @@ impl Projection {
         let definition = definition::<R>()?;
         let own_store = Arc::clone(store);
         let handler = move |inputs| fold::<R>(Arc::clone(&own_store), inputs);
-        Ok(Self::of_entities::<R::Entity, _>(&projection_name::<R>(), definition, store, handler))
+        let projection =
+            Self::of_entities::<R::Entity, _>(&projection_name::<R>(), definition, store, handler);
+        Ok(projection.checking_rows(|store| Box::pin(check_first_rows::<R>(store))))
     }
+}
+
+/// Fails if the fields of a struct within the rows have changed. The definition has only those of the row itself.
+async fn check_first_rows<R: ViewRow>(store: Arc<dyn Store>) -> Result<()> {
+    let view = View::<StoredRow<R>>::exact(&projection_name::<R>(), &store);
+    let rows = Scan::of(ItemQuery::new(view.kind(), 0)).next(&*store).await?.unwrap_or_default();
+    let mut errors = rows.iter().filter_map(|row| view.decode(&row.key, &row.data).err());
+    errors.find(|error| error.kind() == ErrorKind::Mismatch).map_or(Ok(()), Err)
 }
 
 async fn fold<R: ViewRow>(
@@ -77,7 +87,7 @@ async fn fold<R: ViewRow>(
             }
         }
     }
-    let view = View::new(&name, &store);
+    let view = View::exact(&name, &store);
     changes.items.extend(
         try_join_all(rows.into_iter().map(|(key, steps)| change(&view, key, steps))).await?,
     );

@@ -63,7 +63,7 @@ pub trait ViewRow: Serialize + DeserializeOwned + Send + Sync + 'static {
     const NAME: &'static str;
 
     /// Raise it when you change the fields, or what [`project`](Self::project) does with existing events. The new version computes its
-    /// own rows beside the old ones. A service does not start if the names of the fields have changed without it. Default: 1.
+    /// own rows beside the old ones. A service does not start if fields have changed without it, also in a struct within the row. Default: 1.
     const VERSION: u32 = 1;
 
     /// The aggregate that records the events.
@@ -154,5 +154,7 @@ fn definition<R: ViewRow>() -> Result<Definition> {
         fields: field_names::<R>().iter().copied().map(str::to_owned).collect(),
         family: Some(R::NAME.to_owned()),
         version: R::VERSION,
+        service: None,
+        rust_type: Some(std::any::type_name::<R>().to_owned()),
     })
 }

@@ -2,15 +2,17 @@ use std::{fmt, sync::Arc};
 
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::{StoredRow, ViewRow, definition, projection_name};
+use super::{EventOf, StoredRow, ViewRow, definition, projection_name};
 use crate::{
     background::query_scope,
     consumer::{Context, catch_panic},
     event_sourcing::{
-        Aggregate, Page, Projection, Recorded, View, projection::Checkpoint, recorded::decode,
+        Aggregate, Page, Projection, Recorded, View,
+        projection::Checkpoint,
+        recorded::{Decoder, LoadError},
         repository::PAGE,
     },
-    store::{EventQuery, Item, ItemQuery, Store, StoredEvent, kinds::LAST_REBUILD},
+    store::{EventQuery, Item, ItemQuery, Store, kinds::LAST_REBUILD},
     version::Tolerance,
 };
 
@@ -49,7 +51,7 @@ impl<R: ViewRow> Rows<R> {
     pub fn new(store: &Arc<dyn Store>) -> Self {
         let name = projection_name::<R>();
         Self {
-            view: View::new(&name, store),
+            view: View::exact(&name, store),
             name: name.into(),
             store: Arc::clone(store),
             cause: None,
@@ -142,6 +144,7 @@ impl<R: ViewRow> Rows<R> {
         let mut has_ignored = false;
         let mut first_applied = None;
         let strict = Arc::new(Tolerance::default());
+        let mut decoder = Decoder::new(&*self.store, &strict);
         loop {
             let last = page.last().filter(|_| query.is_full(&page)).map(|event| event.version);
             for event in page.into_iter().skip(known) {
@@ -151,7 +154,14 @@ impl<R: ViewRow> Rows<R> {
                     continue;
                 }
                 first_applied.get_or_insert(position);
-                match self.apply(row, event, &strict).await {
+                let applied = match decoder.decode(&event).await {
+                    Ok(decoded) => {
+                        self.apply(row, Recorded { event: decoded, stored: event }).await
+                    }
+                    Err(LoadError::Undecodable(error)) => Err(error),
+                    Err(LoadError::Store(error)) => return Err(error),
+                };
+                match applied {
                     Ok(next) => row = next,
                     Err(error) => return Ok(Err(Obstacle(position, error))),
                 }
@@ -164,13 +174,7 @@ impl<R: ViewRow> Rows<R> {
         }
     }
 
-    async fn apply(
-        &self,
-        row: Option<R>,
-        stored: StoredEvent,
-        strict: &Arc<Tolerance>,
-    ) -> Result<Option<R>> {
-        let event = Recorded { event: decode(&stored, strict)?, stored };
+    async fn apply(&self, row: Option<R>, event: EventOf<R>) -> Result<Option<R>> {
         catch_panic(async { Ok(R::project(row, &event)) }).await.map_err(|panic| {
             let error = Error::new(
                 ErrorKind::Invalid,

@@ -27,7 +27,10 @@ use self::{
     active_calls::ActiveCalls, method::Method, processor::Processor,
     reply_publisher::ReplyPublisher,
 };
-use super::{Request, bus::Bus, check_limits, control::Instance, unconfirmed, withdraw::Withdraw};
+use super::{
+    Request, bus::Bus, check_limits, control::Instance, owners::Owners, unconfirmed,
+    withdraw::Withdraw,
+};
 use crate::{
     background::spawn_until,
     consumer::{
@@ -129,8 +132,8 @@ impl RpcServer {
         if R::IDEMPOTENT && self.bus != Some(Bus::Queries) {
             self.idempotent_method = Some(R::METHOD);
         }
-        accepts.has_entity = R::ENTITY_TYPE.is_some();
-        if accepts.has_entity {
+        accepts.entity_type = R::ENTITY_TYPE;
+        if accepts.entity_type.is_some() {
             self.settings.min_default_prefetch = ENTITY_PREFETCH;
         }
         self.add(accepts, Method::unary(versions, handler))
@@ -447,6 +450,7 @@ impl RpcServer {
     ///
     /// - [`ErrorKind::Invalid`] if there are no methods, if a method was added twice, if a middleware
     ///   was added twice but [must not be](Middleware::resource_id), or if an option is out of range
+    /// - [`ErrorKind::Mismatch`] if another service of the store has a command with the same name, for another type of entity
     /// - the errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`]
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
         let defaults = Defaults::of(transport);
@@ -470,6 +474,9 @@ impl RpcServer {
             }
             None => Need::RPC_SERVER.check(&**transport)?,
         }
+        let handlers = self.methods.entries().iter().map(|(accepts, _)| accepts).collect();
+        let of_commands = self.store.clone().filter(|_| self.bus == Some(Bus::Commands));
+        let owners = Owners::start(of_commands, &self.service, handlers).await?;
         let topology = self.shared_topology(naming);
         let requests = RequestQueue::declare(transport, naming, &topology).await?;
         let mut instance = Instance::new(naming, &self.service, id);
@@ -480,12 +487,13 @@ impl RpcServer {
         let (calls, ended) = (Arc::new(ActiveCalls::default()), CancellationToken::new());
         let control = ended.clone().drop_guard();
         if let Some(bus) = self.bus {
+            spawn_until(ended.clone(), Arc::clone(&owners).renew());
             let watch = defaults.watch(transport, &bus.exchange(naming));
             keep_bound(transport, watch, topology, defaults.check_interval(), &ended).await;
         }
         if self.bus != Some(Bus::Queries) {
             let keys = (Arc::clone(&idempotency_store), self.idempotency_store.is_some());
-            let method = withdraw::method(self.service.clone(), self.bus, keys, &self.methods);
+            let method = withdraw::method(&self.service, self.bus, keys, &owners, &self.methods);
             self = self.add(Accepts::of(Versions::<Withdraw>::of_request()), method);
         }
         let broadcast = match instance_queues {
@@ -515,6 +523,7 @@ impl RpcServer {
         let process = Processor {
             reaches: Reaches::new(store.clone(), transport.env()),
             service: self.service,
+            owners,
             methods: self.methods,
             replies,
             idempotency_store,

@@ -33,6 +33,7 @@ use crate::{
     rpc::{
         Bus,
         control::{self, Instance},
+        owners::Owners,
         repeats::first_key,
         wire::RequestHead,
         withdraw::{command_key, request_key},
@@ -46,6 +47,7 @@ const MAX_SMALL_REPLY_BYTES: usize = 64 << 10;
 
 pub(super) struct Processor {
     pub(super) service: String,
+    pub(super) owners: Arc<Owners>,
     pub(super) methods: HandlerTable<Method>,
     pub(super) replies: ReplyPublisher,
     pub(super) idempotency_store: Arc<dyn IdempotencyStore>,
@@ -99,7 +101,25 @@ impl Process for Processor {
             Err(error) if self.is_unheard(&request) => return Disposition::DeadLetter(error),
             Err(error) => return self.reply(&request, Err(&error)).await,
         };
-        let key_by = |rule| self.idempotency_key(&request, accepts.first_name(), rule);
+        let sent_to = message.headers.get(headers::ENTITY_TYPE).and_then(HeaderValue::as_text);
+        if sent_to.zip(accepts.entity_type).is_some_and(|(sent_to, own)| sent_to != own) {
+            // The service of that entity has its own copy, and an error from here could overtake its reply.
+            tracing::warn!(
+                command = accepts.name,
+                "command for another type of entity ignored; rename one of the commands"
+            );
+            return Disposition::Ack;
+        }
+        let service =
+            match self.owners.first_service(accepts.first_name()).await.map_err(HandlerError::from)
+            {
+                Ok(service) => service,
+                Err(error) if error.is_outage() && message.reply_to.is_none() => {
+                    return Disposition::Outage(error);
+                }
+                Err(error) => return self.reply(&request, Err(&error)).await,
+            };
+        let key_by = |rule| self.idempotency_key(&request, (service, accepts.first_name()), rule);
         let key = if is_broadcast { None } else { key_by(|key| Some(key)) };
         let lasting_key = key.map(|key| key_by(first_key).unwrap_or(key));
         let (envelope, env) = (Arc::clone(envelope), self.replies.env.clone());
@@ -113,7 +133,7 @@ impl Process for Processor {
             .with_deadline(deadline)
             .with_idempotency_key(lasting_key.map(IdempotencyKey::as_uuid))
             .of_request(key.and(is_unary.then_some(&self.failed_requests)))
-            .with_reply_format(format)
+            .with_reply_format(Format { entity_type: accepts.entity_type, ..format })
             .with_key_source(source);
         let call = match format.bus {
             None => self.calls.start(&context),
@@ -186,7 +206,7 @@ impl Processor {
     fn idempotency_key(
         &self,
         request: &Request<'_>,
-        method: &str,
+        (service, method): (&str, &str),
         rule: fn(&str) -> Option<&str>,
     ) -> Option<IdempotencyKey> {
         match self.replies.bus {
@@ -194,11 +214,9 @@ impl Processor {
                 let text = |name| request.message.headers.get(name).and_then(HeaderValue::as_text);
                 let key = text(headers::IDEMPOTENCY_KEY)?;
                 let caller = text(headers::CALLER).unwrap_or_default();
-                Some(request_key(&self.service, method, caller, rule(key)?))
+                Some(request_key(service, method, caller, rule(key)?))
             }
-            Some(Bus::Commands) => {
-                Some(command_key(&self.service, method, rule(request.command_id?)?))
-            }
+            Some(Bus::Commands) => Some(command_key(service, method, rule(request.command_id?)?)),
             Some(Bus::Queries) => None,
         }
     }
@@ -479,7 +497,7 @@ impl Run<'_> {
         let run = || catch_panic(async { handler(format, self.context.clone()).await });
         let is_query = matches!(self.server.replies.bus, Some(Bus::Queries));
         let remaining = is_query.then(|| self.context.remaining()).flatten();
-        if self.accepts.has_entity {
+        if self.accepts.entity_type.is_some() {
             // Boxed, because this future is part of that of each request.
             return Box::pin(self.received.lending_slot(retry_conflicts(self.context, run))).await;
         }

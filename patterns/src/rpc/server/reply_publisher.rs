@@ -38,7 +38,7 @@ pub(super) struct ReplyPublisher {
 
 impl ReplyPublisher {
     pub(super) const fn format(&self, codec: Codec) -> Format {
-        Format { bus: self.bus, codec, limits: self.limits, version: 1 }
+        Format { bus: self.bus, codec, limits: self.limits, version: 1, entity_type: None }
     }
 
     /// Returns a reply without its address, or `None` if an error cannot be encoded.

@@ -5,7 +5,8 @@ use postrider_core::{HeaderValue, Headers};
 use crate::{
     consumer::Context,
     error::{HandlerError, codes},
-    message::{derived_id, headers},
+    idempotency::erasure::{ENTITY, ERASED},
+    message::{derived_id, entity_hash, headers},
     rpc::Bus,
     version,
 };
@@ -15,8 +16,11 @@ const TARGET: &str = "postrider-aggregate-hash";
 
 /// Marks a reply that is about to be stored.
 pub(super) fn write(stored: &mut Headers, context: &Context) {
-    if let Some(target) = target(context) {
-        stored.set(TARGET, target);
+    if let Some(id) = aggregate_id(context) {
+        stored.set(TARGET, hash(&id));
+        if let Some(entity_type) = context.reply_format().and_then(|format| format.entity_type) {
+            stored.set(ENTITY, entity_hash(entity_type, &id).simple().to_string());
+        }
     }
     if let Some(input) = input(context) {
         stored.set(headers::FINGERPRINT, input.to_owned());
@@ -25,11 +29,16 @@ pub(super) fn write(stored: &mut Headers, context: &Context) {
 
 /// Removes the marks from a stored reply, and fails if that is the reply for another entity or input.
 pub(super) fn check(stored: &mut Headers, context: &Context) -> Result<(), HandlerError> {
+    if stored.get(ERASED).is_some() {
+        let why = "the command was handled before, and its entity was erased since";
+        return Err(HandlerError::rejected(codes::ERASED, why));
+    }
+    stored.remove(ENTITY);
     let mut differs = |name, own: Option<&str>| {
         let first = stored.remove(name);
         first.as_ref().and_then(HeaderValue::as_text).zip(own).is_some_and(|(a, b)| a != b)
     };
-    let has_other_target = differs(TARGET, target(context).as_deref());
+    let has_other_target = differs(TARGET, aggregate_id(context).map(|id| hash(&id)).as_deref());
     let has_other_input = differs(headers::FINGERPRINT, input(context));
     // Another version has other fields for the same input.
     let version = version::header::read(stored).ok().flatten().unwrap_or(1);
@@ -46,10 +55,13 @@ pub(super) fn check(stored: &mut Headers, context: &Context) -> Result<(), Handl
     Err(HandlerError::rejected(codes::KEY_REUSED, why))
 }
 
-fn target(context: &Context) -> Option<String> {
+fn aggregate_id(context: &Context) -> Option<String> {
     context.reply_format().filter(|format| format.bus == Some(Bus::Commands))?;
-    let aggregate_id = context.command().ok()?.aggregate_id;
-    Some(derived_id([aggregate_id.as_bytes()]).simple().to_string())
+    Some(context.command().ok()?.aggregate_id)
+}
+
+fn hash(aggregate_id: &str) -> String {
+    derived_id([aggregate_id.as_bytes()]).simple().to_string()
 }
 
 fn input(context: &Context) -> Option<&str> {

@@ -7,6 +7,7 @@ use crate::{
     idempotency::{IdempotencyStore, StepHandler, Withdrawal, withdraw},
     rpc::{
         bus::Bus,
+        owners::Owners,
         repeats::first_key,
         withdraw::{Withdraw, WithdrawReply, command_key, request_key},
     },
@@ -24,28 +25,31 @@ pub(super) fn step_handler(service: &str, bus: Option<Bus>, accepts: &Accepts) -
 /// `is_shared` is whether all servers of the service have this store. Otherwise this server does not know whether another
 /// one has handled the request. It still withdraws the request here, so that an undo does not overtake its own handler.
 pub(super) fn method(
-    service: String,
+    service: &str,
     bus: Option<Bus>,
     (store, is_shared): (Arc<dyn IdempotencyStore>, bool),
+    owners: &Arc<Owners>,
     methods: &HandlerTable<Method>,
 ) -> Method {
+    let owners = Arc::clone(owners);
     let describe = |name: &str| {
         let (accepts, _) = methods.named(name).next()?;
         let handlers: Vec<_> =
-            methods.named(name).map(|(it, _)| step_handler(&service, bus, it)).collect();
+            methods.named(name).map(|(it, _)| step_handler(service, bus, it)).collect();
         Some((name.to_owned(), (accepts.first_name().to_owned(), handlers)))
     };
     let known: HashMap<_, _> = methods.names().filter_map(describe).collect();
     Method::unary(Versions::of_request(), move |request: Withdraw, context: Context| {
         let known = known.get(&request.method);
-        let method = known.map_or(&request.method, |(first_name, _)| first_name);
-        let key = match bus {
-            None => request_key(&service, method, &request.caller, &request.key),
-            Some(_) => command_key(&service, method, &request.key),
-        };
+        let method = known.map_or(&request.method, |(first_name, _)| first_name).clone();
         let handlers = known.map(|(_, handlers)| handlers.clone()).unwrap_or_default();
-        let store = Arc::clone(&store);
+        let (store, owners) = (Arc::clone(&store), Arc::clone(&owners));
         async move {
+            let service = owners.first_service(&method).await?;
+            let key = match bus {
+                None => request_key(service, &method, &request.caller, &request.key),
+                Some(_) => command_key(service, &method, &request.key),
+            };
             let withdrawing = context.cancellation().run_until_cancelled(withdraw(&*store, key));
             let withdrawal = withdrawing.await.unwrap_or_else(|| {
                 let why = "the request to withdraw is still being handled";

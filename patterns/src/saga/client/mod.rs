@@ -54,7 +54,7 @@ pub use self::{
     within_step::within_handler,
 };
 use crate::{
-    codec::to_json_value,
+    codec::{Codec, sealed::refuse_plain, to_json_value},
     consumer::Context,
     saga::{
         format::{
@@ -298,7 +298,7 @@ impl SagaClient {
         name: &str,
         value: &impl Serialize,
     ) -> Result<SignalMessage> {
-        let (saga, name, value) = (saga_id.to_owned(), name.to_owned(), to_value(value)?);
+        let (saga, name, value) = (saga_id.to_owned(), name.to_owned(), to_input(value)?);
         Ok(SignalMessage {
             saga,
             function: None,
@@ -338,4 +338,14 @@ pub(super) fn to_value(value: &impl Serialize) -> Result<Value> {
         Error::new(ErrorKind::Invalid, "encode", "JSON cannot represent the value")
             .with_source(error)
     })
+}
+
+/// As [`to_value`], for the input of a new saga or a signal. The journal keeps it as long as the saga.
+fn to_input(input: &impl Serialize) -> Result<Value> {
+    let _refusing = refuse_plain();
+    let value = to_value(input)?;
+    Codec::Json.encode(&value).map_err(|error| {
+        Error::new(ErrorKind::Invalid, "encode", "a saga cannot store the value").with_source(error)
+    })?;
+    Ok(value)
 }

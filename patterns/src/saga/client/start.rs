@@ -6,7 +6,7 @@ use postrider_core::{Error, ErrorKind, Escaped, Result};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{SagaClient, sealed_inputs::InputKeys, to_value};
+use super::{SagaClient, sealed_inputs::InputKeys, to_input};
 use crate::{
     background::repeat_on_conflict,
     codec::sealed::subjects_only,
@@ -38,7 +38,7 @@ impl<'a> Start<'a> {
     /// [`ErrorKind::Invalid`] if the ID or the input cannot be stored.
     pub(crate) fn new(name: &'a str, saga_id: &'a str, input: &impl Serialize) -> Result<Self> {
         check_id(saga_id).map_err(|reason| Error::new(ErrorKind::Invalid, "start", reason))?;
-        let json = to_value(input)?;
+        let json = to_input(input)?;
         Ok(Self {
             name,
             saga_id,

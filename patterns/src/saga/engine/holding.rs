@@ -13,11 +13,11 @@ use chrono::{DateTime, Utc};
 
 use super::{Engine, custody::Custody, step_records::Sending};
 use crate::{
-    error::{ErrorClass, HandlerError, codes},
+    error::{ErrorClass, HandlerError, codes, is_answer},
     saga::{
         format::{
             Action, Cause, Effect, End, Hold, Input, JournalEntry, LEVELS_IN_STATE, Outcome,
-            Progress, SagaInfo, StepId, is_answer, is_recorded, storable,
+            Progress, SagaInfo, StepId, is_recorded, storable,
         },
         function::{MAX_HOLD_TIME, State, StuckReason},
     },

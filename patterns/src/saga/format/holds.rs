@@ -8,7 +8,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use serde::{Deserialize, Serialize};
 
 use super::journal::{StepId, whole_millis};
-use crate::error::{ErrorClass, HandlerError, codes, shorten};
+use crate::error::{HandlerError, codes, shorten};
 
 /// The delay until a stuck saga is tried again, perhaps by a new release. It grows with the time since when it is stuck.
 const MIN_DELAY: TimeDelta = TimeDelta::seconds(5);
@@ -53,32 +53,6 @@ pub(crate) struct Hold {
 /// Returns the time of the next attempt of a saga that is stuck `since`.
 pub(crate) fn next_attempt(since: DateTime<Utc>, now: DateTime<Utc>) -> DateTime<Utc> {
     now + (now - since).clamp(MIN_DELAY, MAX_DELAY)
-}
-
-/// Whether the error is a refusal of the input, which no deploy and no wait would change.
-pub(crate) fn is_answer(error: &HandlerError) -> bool {
-    use codes::{
-        DEAD_LETTERED, INVALID_PARAMS, MALFORMED, MESSAGE_LOST, NO_REPLY, NOT_CONFIGURED,
-        STREAM_REQUIRED, TASK_NOT_STORED, UNDECODABLE, UNKNOWN_METHOD, UNKNOWN_TASK,
-        UNKNOWN_VERSION,
-    };
-    // Postrider uses the classes of refusals for these failures between programs.
-    let own: &[&str] = match error.class() {
-        ErrorClass::Rejected => return ![DEAD_LETTERED, TASK_NOT_STORED].contains(&error.code()),
-        ErrorClass::Invalid => &[UNDECODABLE, MALFORMED, INVALID_PARAMS],
-        ErrorClass::NotFound => &[MESSAGE_LOST, TASK_NOT_STORED],
-        ErrorClass::Unsupported => &[
-            UNKNOWN_METHOD,
-            UNKNOWN_TASK,
-            UNKNOWN_VERSION,
-            STREAM_REQUIRED,
-            NO_REPLY,
-            NOT_CONFIGURED,
-        ],
-        ErrorClass::Unauthorized => &[],
-        _ => return false,
-    };
-    !error.is_internal() && !own.contains(&error.code())
 }
 
 /// Whether a service would repeat this error for each request with the same key.

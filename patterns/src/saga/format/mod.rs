@@ -42,7 +42,7 @@ pub(crate) use self::{
     conversation::Conversation,
     encoded::Encoded,
     failing::{CHECK_ATTEMPTS_AFTER, FailureRecord, is_indispensable, read_attempts},
-    holds::{Hold, is_answer, is_recorded, next_attempt},
+    holds::{Hold, is_recorded, next_attempt},
     inbox::{Arrived, InboxMessage, KeptEvent, RECEIPT_TIME, Receipt, SignalMessage, Wait, Watch},
     info::{MAX_SIGNALS, id_parts, short_run},
     inputs::{End, Input, Seen, StepAddress, id_taken},

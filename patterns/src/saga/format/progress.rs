@@ -5,12 +5,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    holds::is_answer,
     journal::{Action, Cause, JournalEntry, Outcome, StepId, StepRequest},
     patches::UNSETTLED,
     step_state::{StepState, Transition},
 };
-use crate::{error::EarlierRuns, idempotency::Ending};
+use crate::{
+    error::{EarlierRuns, is_answer},
+    idempotency::Ending,
+};
 
 /// The state of a saga that follows from its journal, without its function.
 ///

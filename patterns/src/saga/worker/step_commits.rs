@@ -25,15 +25,14 @@ use uuid::Uuid;
 use crate::{
     background::{Conflicts, stalls::handler_timeout},
     consumer::{Context, FailedRequests},
-    error::{EarlierRuns, ErrorClass, HandlerError},
+    error::{EarlierRuns, ErrorClass, HandlerError, is_answer},
     idempotency::{Joins, Reaches, StepHandler},
     message::derived_id,
     saga::{
         client::{SagaClient, within_step},
         engine::MarkKeys,
         format::{
-            Effect, LEVELS_IN_JOURNAL, Outcome, SagaInfo, UNFINISHED, decode, encode, is_answer,
-            storable,
+            Effect, LEVELS_IN_JOURNAL, Outcome, SagaInfo, UNFINISHED, decode, encode, storable,
         },
         function::encode_step_result,
     },

@@ -95,6 +95,7 @@ async fn follow_projection(
                     .then(|| earlier.unwrap_or((position, now)));
                 let stands_still =
                     waiting_at.is_some_and(|(_, since)| now - since >= MAX_STANDSTILL);
+                let names_repair = failure.as_ref().is_some_and(|failure| failure.is_clearing);
                 let what = match failure {
                     Some(failure) if failure.attempts >= MIN_ATTEMPTS || stands_still => {
                         let what = describe_failure(&failure);
@@ -110,7 +111,10 @@ async fn follow_projection(
                     }),
                 };
                 let missed = missed.map(|what| Problem { names_repair: true, ..problem(what) });
-                let problems = what.map(problem).into_iter().chain(missed);
+                let problems = what
+                    .map(|what| Problem { names_repair, ..problem(what) })
+                    .into_iter()
+                    .chain(missed);
                 output.send_replace(Reading::new(Progress::Projection { lag }, problems));
             }
             // An outage of the store is no standstill of the handler.
@@ -122,6 +126,9 @@ async fn follow_projection(
 
 fn describe_failure(failure: &ProjectionFailure) -> String {
     let ProjectionFailure { position, stream, version, error, .. } = failure;
+    if failure.is_clearing {
+        return format!("fails in its function `clear`: {}", brief(error));
+    }
     format!("fails at position {position} (stream '{stream}', version {version}): {}", brief(error))
 }
 

@@ -7,7 +7,7 @@ use postrider_core::{ConsumerOptions, ErrorKind, Escaped, Result, Transport};
 use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{dispatch, key_end, lost::Search, notices, records::Records, step_task};
+use super::{dispatch, erasure, key_end, lost::Search, notices, records::Records, step_task};
 use crate::{
     background,
     consumer::{Defaults, Obstacles},
@@ -16,7 +16,8 @@ use crate::{
     store::{
         Alarms, Changes, Duty, Item, ItemChange, Lane, Reporter, Tenant,
         kinds::{
-            CHANGE, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE, TASK_SPARE, TASK_WORKER,
+            CHANGE, ERASED_LETTERS, TASK, TASK_ANSWER, TASK_DISPATCH, TASK_KEY, TASK_QUEUE,
+            TASK_SPARE, TASK_WORKER,
         },
         with_clock_of,
     },
@@ -114,7 +115,13 @@ impl Work {
         let Self { transport, records, queue, obstacles, noticed, alarms, .. } = self;
         if self.role != Role::Reader {
             let search = Search { transport, records, queue, obstacles, noticed, alarms };
-            tokio::join!(self.announce(), self.dispatch(), self.clean_up(), search.run());
+            tokio::join!(
+                self.announce(),
+                self.dispatch(),
+                self.discard_erased(),
+                self.clean_up(),
+                search.run()
+            );
         }
     }
 
@@ -125,6 +132,12 @@ impl Work {
     async fn dispatch(&self) {
         let duty = self.duty(TASK_DISPATCH).with_alarms(&self.alarms);
         let round = || dispatch::resume(&duty, &self.transport, &self.records, &self.queue);
+        duty.run(&CancellationToken::new(), round).await;
+    }
+
+    async fn discard_erased(&self) {
+        let duty = self.duty(ERASED_LETTERS);
+        let round = || Box::pin(erasure::discard_letters(&duty, &self.transport, &self.queue));
         duty.run(&CancellationToken::new(), round).await;
     }
 

@@ -12,7 +12,7 @@ use tokio::{sync::Notify, time::sleep};
 use super::{
     dispatch::Messages,
     indexes::{queue_key, watched},
-    marks,
+    line, marks,
     records::{Records, Versioned},
     roll_call::{self, Answers},
     spare,
@@ -229,7 +229,11 @@ impl Search<'_> {
             tracing::error!(queue, tasks, "stored tasks ended, because their messages are gone");
         }
         if let tasks @ 1.. = with(Fate::Renewed).count() {
-            tracing::warn!(queue, tasks, "lost tasks are published again for their duplicates");
+            tracing::warn!(
+                queue,
+                tasks,
+                "lost tasks are published again for their duplicates or lines"
+            );
             self.alarms.ring();
         }
         match with(Fate::Unknown).min() {
@@ -275,7 +279,10 @@ impl Search<'_> {
         if !is_free || (has_delays && record.expected_at.is_none()) {
             return Ok(Fate::Unknown);
         }
-        let (spare, used) = spare::take(self.records, id, &record).await?;
+        let (mut spare, used) = spare::take(self.records, id, &record).await?;
+        if spare.is_none() && ended.is_lost() {
+            spare = line::copy_of_head(&*self.records.store, id, &record).await?;
+        }
         let (fate, next, changes) = match spare {
             Some(spare) => {
                 let mut task = decode_envelope(&spare)?;

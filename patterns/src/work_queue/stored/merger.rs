@@ -223,7 +223,7 @@ impl Merger {
                     .map(drop);
             }
             _ if key.holder().is_some() => {
-                if key.raise(&task, Source::Commit { end: duplicate.clone() }).await?.is_some() {
+                if key.raise(&task, Source::Commit { end: &duplicate }).await?.is_some() {
                     return Ok(());
                 }
                 key.join(&task).await.map(|_| duplicate)?

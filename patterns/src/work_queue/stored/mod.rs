@@ -9,6 +9,7 @@ mod debounce;
 mod direct;
 mod dispatch;
 mod edit;
+mod erasure;
 mod excerpt;
 mod failures;
 mod forms;
@@ -62,7 +63,7 @@ pub(super) use self::{
     debounce::Debounce,
     direct::Direct,
     dispatch::{Dispatch, Submission},
-    line::{Places, line_of},
+    line::Places,
     marks::{DEFAULT_RETENTION, MAX_RETENTION, MIN_RETENTION, mark},
     merger::postpone,
     notices::topology,
@@ -76,7 +77,8 @@ pub(super) use self::{
 };
 pub(crate) use self::{
     dispatch::dispatched_envelopes,
+    erasure::CommandErasure,
     forms::{Form, visit_waiting},
-    line::{HeldLine, Lines, lined_envelope, unattended_since, waiting_commands},
+    line::{HeldLine, Lines, lined_envelope, unattended_since},
     merger::{Merger, oldest_unmerged, unmerged_envelope},
 };

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     background::Backoff,
     codec::{Codec, Limits},
-    dead_letters::{DeadMessage, DeadReason, REDRIVE_NOTICE},
+    dead_letters::{DISCARD_NOTICE, DeadMessage, DeadReason, REDRIVE_NOTICE},
     error::{ErrorClass, HandlerError, class_of, codes},
     message::{Naming, headers, status_queue},
     work_queue::{
@@ -58,6 +58,10 @@ enum Notice {
     Redriven {
         redrives: u64,
     },
+    /// Sent only for a command that keeps its order.
+    Discarded {
+        redrives: u64,
+    },
     Completed(Outcome),
     Reported(TaskStatus),
 }
@@ -66,8 +70,11 @@ enum Notice {
 pub(super) async fn record(records: &Records, delivery: Delivery, limits: Limits) {
     if let Some((id, notice)) = Notice::read(&delivery, limits) {
         let mut backoff = BACKOFF;
-        // These two have the headers of the task. A later message may have replaced theirs.
-        let is_about_message = matches!(notice, Notice::Dead { .. } | Notice::Redriven { .. });
+        // These have the headers of the task. A later message may have replaced theirs.
+        let is_about_message = matches!(
+            notice,
+            Notice::Dead { .. } | Notice::Redriven { .. } | Notice::Discarded { .. }
+        );
         let apply = |record: &Record, now| {
             notice
                 .apply(record, now)
@@ -104,6 +111,7 @@ impl Notice {
         }
         let notice = match message.message_type.as_deref()? {
             REDRIVE_NOTICE => Self::Redriven { redrives },
+            DISCARD_NOTICE => Self::Discarded { redrives },
             REPORT => Self::of_report(message, limits)?,
             _ => return None,
         };
@@ -144,6 +152,11 @@ impl Notice {
                 return Some(record.fail(error, *redrives, now)?.with_marked_letter(*is_marked));
             }
             Self::Redriven { redrives } => return record.redrive(*redrives, now),
+            Self::Discarded { redrives } => {
+                return record
+                    .cancel(now)
+                    .filter(|_| record.holds_line() && *redrives >= record.redrives);
+            }
             // Even if it was cancelled, because the worker did not know that.
             Self::Completed(outcome) => {
                 return (record.status != StoredStatus::Done).then(|| record.done(outcome, now));

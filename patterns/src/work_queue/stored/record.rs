@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     codec::Codec,
-    error::{EarlierRuns, ErrorClass, HandlerError, codes, shorten},
-    message::{write_some_time, write_time},
+    error::{EarlierRuns, ErrorClass, HandlerError, codes, is_answer, shorten},
+    message::{entity_of, write_some_time, write_time},
     store::{Changes, Expected, ItemChange, Tenant, encode, kinds::TASK},
     version,
 };
@@ -79,9 +79,18 @@ pub(super) struct Record {
     pub(super) failures: Vec<TaskFailure>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) checkpoint: Option<Box<Checkpoint>>,
-    /// The [line](super::line) that waits for its end.
+    /// The [line](super::line) that waits for its end. A refused command loses it when that line goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) line: Option<Uuid>,
+    /// The place that it has had in its line, and takes again after a redrive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) place: Option<i64>,
+    /// The hash of the entity of a command.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) entity: Option<Uuid>,
+    /// Whether that entity was [erased](super::erasure).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_erased: bool,
     /// Whether the dead letter of the failed task is [marked](marks::was_dead). Those of a broker are not, and stored ones can
     /// lack the mark.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -167,6 +176,9 @@ impl Record {
             failures: Vec::new(),
             checkpoint: None,
             line: None,
+            place: None,
+            entity: entity_of(message),
+            is_erased: false,
             is_letter_marked: false,
             step: None,
             tag: marks::tag(message),
@@ -178,9 +190,11 @@ impl Record {
     /// should cancel its handler.
     pub(super) fn put(&self, id: &str, version: Option<u64>) -> Result<ItemChange> {
         let expected = version.map_or(Expected::Absent, Expected::Version);
-        let mut change = ItemChange::put(TASK, id, encode(self)?).expect(expected);
+        // A worker that still holds an erased command could add its result or its message.
+        let data = if self.is_erased { encode(&self.blanked()) } else { encode(self) };
+        let mut change = ItemChange::put(TASK, id, data?).expect(expected);
         change.owner = self.cancelling_worker();
-        if self.is_over() {
+        if self.is_over() && !self.holds_line() {
             let seconds = self.retention_seconds.min(marks::MAX_RETENTION.as_secs());
             change.due =
                 self.updated_at.checked_add_signed(TimeDelta::seconds(seconds.cast_signed()));
@@ -216,6 +230,18 @@ impl Record {
     /// Whether the task is finished, and its queue no longer has its message.
     pub(super) const fn is_over(&self) -> bool {
         self.status.is_finished() && !self.has_cancellation
+    }
+
+    /// Whether it has failed without an answer, so that its line waits for an operator.
+    pub(super) fn holds_line(&self) -> bool {
+        self.line.is_some()
+            && self.status == StoredStatus::Failed
+            && !self.error.as_ref().is_some_and(is_answer)
+    }
+
+    /// For a command that keeps its order: whether it is still behind others, and no relay has published it.
+    pub(super) fn waits_in_line(&self) -> bool {
+        self.line.is_none() && self.status == StoredStatus::Queued && self.expected_at.is_none()
     }
 
     /// Whether the message of the task may never have reached a worker.
@@ -283,6 +309,9 @@ impl Record {
 
     /// A running handler decides the outcome itself, because it may complete the task in any case.
     pub(super) fn cancel(&self, now: DateTime<Utc>) -> Option<Self> {
+        if self.holds_line() {
+            return Some(self.with_status(StoredStatus::Cancelled, now));
+        }
         if self.status.is_finished() || self.has_cancellation {
             return None;
         }

@@ -10,7 +10,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{
     Attendee, StoredStatus, debounce,
     keeper::{Keeper, Role},
-    marks,
+    line, marks,
     presence::ActiveRuns,
     record::Record,
     records::{Records, Versioned},
@@ -194,8 +194,13 @@ impl Recorder {
                 return Begun::Settle(run.settle(wait_for_twin(message, age)).await);
             }
             Ok(Start::Outdated) => Begun::Settle(Disposition::Ack),
-            Ok(Start::Replace) => {
-                let replace = || self.replace_message(&run, &delivery);
+            Ok(start @ (Start::Replace | Start::Rejoin)) => {
+                let replace = || async {
+                    match start {
+                        Start::Rejoin => self.rejoin(&run, &delivery).await,
+                        _ => self.replace_message(&run, &delivery).await,
+                    }
+                };
                 match Box::pin(patiently(&mut wait, replace)).await {
                     Ok(disposition) => Begun::Settle(disposition),
                     Err(error) => return Begun::Settle(give_up(error)),
@@ -238,6 +243,37 @@ impl Recorder {
         }
         // The task has changed again, so its next delivery decides.
         Ok(Disposition::Postpone(Duration::ZERO))
+    }
+
+    /// Returns a redriven command to its line, and returns how to settle its message.
+    async fn rejoin(&self, run: &Run, delivery: &Delivery<'_>) -> Result<Disposition> {
+        let records = &self.shared.records;
+        loop {
+            let (record, version) =
+                records.read(delivery.id).await?.map(|it| (it.record, it.version)).unzip();
+            let now = records.now();
+            if delivery.start(record.as_ref(), now).1 != Start::Rejoin {
+                return Ok(Disposition::Postpone(Duration::ZERO));
+            }
+            let Record { tenant, queue, redrives, excerpt, generation, .. } =
+                delivery.fresh.clone();
+            let queued =
+                record.as_ref().unwrap_or(delivery.fresh).with_status(StoredStatus::Queued, now);
+            let record = Record {
+                tenant,
+                queue,
+                redrives,
+                excerpt,
+                generation,
+                attempt: 0,
+                expected_at: None,
+                ..queued
+            };
+            match records.store.commit(line::rejoining(&run.successor(0), record, version)?).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {}
+                committed => return committed.map(|()| Disposition::Ack),
+            }
+        }
     }
 
     /// Records that a task was dead-lettered, if it is stored.

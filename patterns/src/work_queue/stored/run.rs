@@ -31,7 +31,7 @@ use crate::{
         StoredRun, TaskResult,
     },
     error::{ErrorClass, HandlerError, class_of, codes},
-    message::headers,
+    message::{headers, line_of},
     work_queue::{cancellation::CancelledTasks, report},
 };
 
@@ -356,7 +356,7 @@ impl DurableKey for Inner {
             let why = "the task was cancelled, or has been completed already";
             return Err(HandlerError::new(ErrorClass::Cancelled, why));
         };
-        if record.is_dead() && record.line.is_some() {
+        if record.is_dead() && line_of(&self.envelope.message).is_some() {
             // A duplicate was dead-lettered during this run, and the next command may have started. A commit would be out of order.
             return Err(HandlerError::postpone(Duration::ZERO));
         }

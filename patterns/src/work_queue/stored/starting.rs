@@ -8,7 +8,10 @@ use super::{
     record::{Holder, Record},
     step_task,
 };
-use crate::error::{EarlierRuns, ErrorClass, HandlerError, codes};
+use crate::{
+    error::{EarlierRuns, ErrorClass, HandlerError, codes},
+    message::line_of,
+};
 
 /// A delivery of a stored task.
 pub(super) struct Delivery<'a> {
@@ -39,6 +42,8 @@ pub(super) enum Start {
     Outdated,
     /// A new message must take its place.
     Replace,
+    /// It was redriven after its line had gone on, and must wait for its turn again.
+    Rejoin,
     End(Ending),
 }
 
@@ -58,11 +63,12 @@ impl Delivery<'_> {
         record: Option<&Record>,
         now: DateTime<Utc>,
     ) -> (Option<Record>, Start) {
-        let fresh = self.fresh;
+        let (fresh, keeps_order) = (self.fresh, line_of(self.message).is_some());
         let Some(record) = record else {
             // The record of a failed task may have been deleted before its redrive. Any other delivery may be that of a
             // task that has ended.
             return match fresh.redrives > 0 && !self.is_redelivered && !self.is_cancelled {
+                true if keeps_order => (None, Start::Rejoin),
                 true => (Some(fresh.running(self.attempt, Some(self.holder), now)), Start::Run),
                 false => (None, Start::End(self.ending(None))),
             };
@@ -88,6 +94,10 @@ impl Delivery<'_> {
         }
         if record.is_dead() && self.is_repetition(record) {
             return (None, Start::End(self.ending(Some(record))));
+        }
+        if keeps_order && record.line.is_none() {
+            // After a restore of the store, the broker can have the message of a command that waits in the store.
+            return (None, if record.waits_in_line() { Start::Outdated } else { Start::Rejoin });
         }
         let running = record.running(self.attempt, Some(self.holder), now);
         let Record { tenant, queue, redrives, excerpt, generation, step, .. } = fresh.clone();
@@ -129,7 +139,8 @@ impl Delivery<'_> {
         // unless that could break the order of a line.
         let looks_new = self.fresh.redrives == 0 && !marks::was_dead(self.message);
         (self.is_redelivered && dead.redrives == self.fresh.redrives)
-            || (looks_new && (dead.is_letter_marked || dead.line.is_some()))
+            || (looks_new
+                && (dead.is_letter_marked || dead.line.or(line_of(self.message)).is_some()))
     }
 
     /// For a record that is finished or missing.

@@ -225,6 +225,7 @@ impl Tasks {
     }
 
     /// Cancels a task. The cancellation is kept until a worker has dropped the task, however late that is.
+    /// It also ends a failed command that holds up the line of its entity.
     ///
     /// Not cancellation safe, but idempotent.
     ///

@@ -23,7 +23,7 @@ pub(in crate::work_queue) enum Source<'a> {
     /// It has not passed the middleware of this publisher yet.
     Submitter { publisher: &'a Arc<dyn Publisher>, has_middleware: bool },
     /// It has a record of its own. `end` finishes that in the same commit, or another process could still run it as a task.
-    Commit { end: Changes },
+    Commit { end: &'a Changes },
 }
 
 /// Returns the new key, or `None` if the duplicate is no more urgent than the task.
@@ -41,7 +41,7 @@ pub(super) async fn raise(
         Source::Submitter { publisher, has_middleware } => {
             (Some(publisher), has_middleware, Changes::new())
         }
-        Source::Commit { end } => (None, true, end),
+        Source::Commit { end } => (None, true, end.clone()),
     };
     let now = tasks.records().now();
     let (wanted, planned) = (now + duplicate.delay, record.next_run_at().unwrap_or(now));

@@ -2,10 +2,13 @@
 
 #![allow(unnameable_types, unreachable_pub, reason = "the traits are sealed")]
 
-use std::{sync::Arc, time::Duration};
+use std::{any::type_name, iter::successors, sync::Arc, time::Duration};
 
-use sqlx::{Pool, Transaction};
-use tokio::time::sleep;
+use sqlx::{Pool, Transaction, error::ErrorKind as Violation};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, sleep},
+};
 
 use super::{EntityCommand, ServiceBuilder, entities::assert_entity};
 use crate::{
@@ -13,6 +16,7 @@ use crate::{
     Recorded, Result,
     app::transaction::{Sealed, is_refused},
     core::Env,
+    error::codes,
     event_sourcing::{Attempt, Input, Inputs},
 };
 
@@ -20,9 +24,13 @@ use crate::{
 const MAX_TIME: Duration = Duration::from_secs(1);
 const MAX_EXCLUSIVE_TIME: Duration = Duration::from_millis(100);
 
+/// As in the statement that begins a transaction on PostgreSQL.
+const MAX_IDLE: Duration = Duration::from_secs(15);
+
 /// A database of sqlx 0.9 that can also be the store: `Postgres` or `Sqlite`. This trait is sealed.
 ///
-/// PostgreSQL ends a transaction that Postrider has begun if it sends no statement for 15 seconds. On SQLite, Postrider turns on
+/// On PostgreSQL, a transaction that Postrider has begun has the level `read committed`, waits at most 5 seconds for each lock, and
+/// ends if it sends no statement for 15 seconds. On SQLite, Postrider turns on
 /// the pragma `secure_delete` of each connection that it uses.
 pub trait SqlDatabase: sqlx::Database + Joinable {}
 
@@ -52,7 +60,11 @@ macro_rules! sql_database {
 
 // The locks of a frozen process, or of a lost machine, would block its successor until the connection ends.
 #[cfg(feature = "sqlx09-postgres")]
-sql_database!(sqlx::Postgres, "begin; set local idle_in_transaction_session_timeout = '15s'", has_one_writer: false);
+sql_database!(
+    sqlx::Postgres,
+    "begin isolation level read committed; set local idle_in_transaction_session_timeout = '15s'; set local lock_timeout = '5s'",
+    has_one_writer: false
+);
 // A transaction that has read cannot wait for the lock of the file. Without the pragma, erased rows would stay in free pages.
 #[cfg(feature = "sqlx09-sqlite")]
 sql_database!(sqlx::Sqlite, "pragma secure_delete = on; begin immediate", has_one_writer: true);
@@ -128,6 +140,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     ///
     /// The function is an `async fn` that takes `&mut sqlx::Transaction<'_, D>`, `&mut Entity<A>` and `&C`. After a conflict or
     /// a deadlock, the transaction is rolled back, and the function runs again. On SQLite, all other writers wait while it runs.
+    ///
+    /// If it returns the violation of a constraint, the command is rejected with [`CONSTRAINT_VIOLATED`](codes::CONSTRAINT_VIOLATED).
     pub fn decide_in<D, A, C, F>(self, pool: &Pool<D>, decide: F) -> Self
     where
         D: SqlDatabase,
@@ -136,12 +150,16 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         F: for<'a> DecideIn<'a, D, A, C, Reply = C::Reply> + Send + Sync + 'static,
     {
         const { assert_entity::<A, C>() };
-        let shared = Arc::new((pool.clone(), decide));
+        let shared = Arc::new((pool.clone(), decide, Mutex::new(())));
         self.entity_command::<C>(move |command, post, context| {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
-                let (pool, decide) = &*shared;
-                let attempt = |entity| attempt(&post, pool, decide, entity, &command);
+                let (pool, decide, turns) = &*shared;
+                let attempt = |entity| async {
+                    // SQLite's writers only poll for its lock, so some of many would never get it.
+                    let _turn = if D::HAS_ONE_WRITER { Some(turns.lock().await) } else { None };
+                    attempt(&post, pool, decide, entity, &command).await
+                };
                 post.entities::<A>()?.run_command(C::METHOD, &context, attempt).await
             })
         })
@@ -163,7 +181,13 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
             }
         };
         let projection = post.store().and_then(|store| {
-            Projection::of_tables::<P::Entity, _>(P::NAME, P::REPLACES, store, handler)
+            Projection::of_tables::<P::Entity, _>(
+                P::NAME,
+                P::REPLACES,
+                type_name::<P>(),
+                store,
+                handler,
+            )
         });
         self.add_projection(P::NAME, projection)
     }
@@ -193,27 +217,53 @@ where
     C: EntityCommand,
     F: for<'a> DecideIn<'a, D, A, C, Reply = C::Reply>,
 {
+    let entities = post.entities::<A>()?;
     let mut transaction = begin(pool).await?;
-    let reply = match decide(&mut transaction, &mut entity, command).await.map_err(Into::into) {
-        Ok(reply) => reply,
+    // It may have waited for a connection, and must not keep that from commands whose callers still wait.
+    if post.cause.as_ref().is_some_and(|context| context.remaining() == Some(Duration::ZERO)) {
+        let why = "the command was not handled, because it was still waiting for a transaction";
+        return Err(HandlerError::new(ErrorClass::DeadlineExceeded, why));
+    }
+    let start = Env::system().now();
+    let decided = decide(&mut transaction, &mut entity, command).await.map_err(Into::into);
+    let failure = match decided {
+        Ok(reply) => {
+            let changes = post.completion().await?.reply(&reply)?.and(entities.changes(&entity)?);
+            match commit(post, transaction, changes, start).await {
+                Ok(()) => {
+                    entities.leave(entity, true);
+                    return Ok(Attempt::Done(reply));
+                }
+                Err(error) if error.class() == ErrorClass::Conflict => {
+                    return Ok(Attempt::Conflict(error));
+                }
+                Err(error) => error,
+            }
+        }
         Err(error) => {
             drop(transaction);
             // Its rows may be those of a newer entity, as for a key that it has inserted twice.
-            let is_outdated =
-                is_refused(&error) || post.entities::<A>()?.has_changed(&entity).await?;
-            return if is_outdated {
-                Ok(Attempt::Conflict(HandlerError::conflict(error.message().to_owned())))
-            } else {
-                Err(error)
-            };
+            if is_refused(&error) || entities.has_changed(&entity).await? {
+                return Ok(Attempt::Conflict(HandlerError::conflict(error.message().to_owned())));
+            }
+            error
         }
     };
-    let changes =
-        post.completion().await?.reply(&reply)?.and(post.entities::<A>()?.changes(&entity)?);
-    match commit(post, transaction, changes).await {
-        Err(error) if error.class() == ErrorClass::Conflict => Ok(Attempt::Conflict(error)),
-        committed => committed.map(|()| Attempt::Done(reply)),
-    }
+    entities.leave(entity, false);
+    Err(violation(&failure).unwrap_or(failure))
+}
+
+/// Returns the refusal for an error that says no more than that a constraint was violated.
+fn violation(error: &HandlerError) -> Option<HandlerError> {
+    use std::error::Error as _;
+    let error = (error.class() == ErrorClass::Internal).then(|| error.clone().into_std())?;
+    let mut causes = successors(error.source(), |&it| it.source());
+    let answer = causes.find_map(|it| it.downcast_ref::<sqlx::Error>()?.as_database_error())?;
+    // The text of the database can quote values.
+    let name = answer.constraint().map(|name| format!(" '{name}'")).unwrap_or_default();
+    let why = format!("the command violates a constraint{name} of a table");
+    (answer.kind() != Violation::Other)
+        .then(|| HandlerError::rejected(codes::CONSTRAINT_VIOLATED, why))
 }
 
 async fn project<P: SqlProjection>(
@@ -237,7 +287,7 @@ async fn project<P: SqlProjection>(
         }
     }
     let overwriting = inputs.overwriting();
-    commit(post, transaction, inputs.into_changes()).await?;
+    commit(post, transaction, inputs.into_changes(), start).await?;
     if P::Database::HAS_ONE_WRITER {
         let locked = start.elapsed();
         if !overwriting.is_empty() {
@@ -261,8 +311,17 @@ async fn commit<D: SqlDatabase>(
     post: &Postrider,
     mut transaction: Transaction<'static, D>,
     changes: Changes,
+    start: Instant,
 ) -> Result<(), HandlerError> {
-    D::joinable(&mut transaction).apply(post, changes).await?;
+    let may_have_idled = !D::HAS_ONE_WRITER && start.elapsed() >= MAX_IDLE;
+    match D::joinable(&mut transaction).apply(post, changes).await.map_err(HandlerError::from) {
+        // As an outage, it would be repeated for ever.
+        Err(error) if error.is_outage() && may_have_idled => {
+            let why = "PostgreSQL has ended the transaction, because your function has sent no statement for 15 seconds";
+            return Err(HandlerError::internal(why));
+        }
+        applied => applied?,
+    }
     let Err(error) = transaction.commit().await else { return Ok(()) };
     if error.as_database_error().is_none() {
         let why = "the database did not report whether the transaction was committed";

@@ -50,6 +50,11 @@ impl SubjectInTransaction<'_> {
         self.subject.seal_if_plain_in(&mut self.transaction, value).await
     }
 
+    /// As [`Subject::even_if_unknown`].
+    pub fn even_if_unknown(self) -> Self {
+        Self { subject: self.subject.even_if_unknown(), ..self }
+    }
+
     /// As [`Subject::erase_on_commit`].
     pub async fn erase(&mut self) -> Result<()> {
         self.subject.erase_in(&mut self.transaction).await

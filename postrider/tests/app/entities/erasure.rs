@@ -1,6 +1,12 @@
 use std::collections::BTreeSet;
 
-use postrider::{Projection, RowKey, core::Error, store::EventRecord};
+use postrider::{
+    Projection, RowKey,
+    core::Error,
+    dead_letters::DeadLetters,
+    error::codes,
+    store::{EventRecord, ItemQuery},
+};
 use tokio::time::sleep;
 
 use super::*;
@@ -139,5 +145,96 @@ async fn a_stored_erasure_without_notices_is_reported_until_a_rebuild() -> anyho
     Projection::rebuild(store, rows.name(), &[]).await?;
     assert_eq!(balances(&post).await, [("ann".into(), 1), ("cat".into(), 7)]);
     assert!(Projection::list(store).await?[0].missed.is_empty());
+    Ok(())
+}
+
+#[derive(Serialize, Deserialize, Command)]
+#[command("greet", entity = "account", reply = String, kept)]
+struct Greet(String);
+
+fn greet(account: &mut Entity<Account>, Greet(name): &Greet) -> Result<String, HandlerError> {
+    if name.ends_with('?') {
+        return Err(HandlerError::rejected("UNKNOWN", format!("who is {name}")));
+    }
+    if name.ends_with('…') {
+        return Err(HandlerError::postpone(600 * SECOND));
+    }
+    account.record(Booked(1));
+    Ok(format!("hello, {name}"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_erasure_leaves_no_command_reply_or_dead_letter_of_its_entity() -> anyhow::Result<()> {
+    let post = connect();
+    let _service = post.service("bank").decide(greet).start().await?;
+    let repeat = async || {
+        let options = CallOptions::default().with_idempotency_key("first");
+        post.send_with("Anneke", &Greet("Anneke".into()), options).await
+    };
+    repeat().await?;
+    post.send("Anneke", &Greet("Anneke?".into())).await.unwrap_err();
+    let mut ids = Vec::new();
+    for name in ["Anneke", "Anneke?", "Anneke…", "Anneke"] {
+        ids.push(post.send_kept("Anneke", &Greet(name.into())).await?);
+    }
+    ids.push(
+        post.send_kept_with(
+            "Anneke",
+            &Greet("Anneke…".into()),
+            SubmitOptions::default().unordered(),
+        )
+        .await?,
+    );
+    let other = post.send_kept("ben", &Greet("Ben?".into())).await?;
+    sleep(10 * SECOND).await;
+
+    post.entities::<Account>()?.erase("Anneke", Changes::new()).await?;
+    for kind in [
+        "postrider.task",
+        "idempotency_key",
+        "postrider.lined_command",
+        "postrider.line_head",
+        "postrider.erased_letters",
+    ] {
+        for item in post.store()?.items(&ItemQuery::new(kind, 100)).await? {
+            assert!(!String::from_utf8_lossy(&item.data).contains("Anneke"), "{kind}: {item:?}");
+        }
+    }
+    assert_eq!(repeat().await.unwrap_err().code(), codes::ERASED);
+    assert!(post.result(&ids[0]).await.unwrap_err().to_string().contains("was erased"));
+    sleep(60 * SECOND).await;
+    let letters = DeadLetters::of(post.transport(), "greet").peek(10).await?;
+    assert!(
+        letters.iter().map(|it| it.message().message_id.as_deref()).eq([Some(other.as_str())]),
+        "{letters:?}"
+    );
+    sleep(1_200 * SECOND).await;
+    assert_eq!(post.entities::<Account>()?.load("Anneke").await?.version(), 0);
+    for id in &ids[1..] {
+        let task = post.status(id).await?;
+        assert!(
+            task.status == StoredStatus::Cancelled && !format!("{task:?}").contains("Anneke"),
+            "{task:?}"
+        );
+    }
+    assert_eq!(
+        post.result(&post.send_kept("Anneke", &Greet("Cat".into())).await?).await?,
+        "hello, Cat"
+    );
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kept_command_can_erase_its_own_entity() -> anyhow::Result<()> {
+    let post = connect();
+    let forget = async |post: Postrider, _: Greet| {
+        post.entities::<Account>()?.erase("ann", Changes::new()).await?;
+        anyhow::Ok("done".to_owned())
+    };
+    let erasure = post.send_kept("ann", &Greet(String::new())).await?;
+    let later = post.send_kept("ann", &Book(1)).await?;
+    let _service = post.service("bank").decide(book).kept_command(forget).start().await?;
+    assert_eq!(post.result(&erasure).await?, "done");
+    assert_eq!(post.wait(&later).await?.status, StoredStatus::Cancelled);
     Ok(())
 }

@@ -2,7 +2,9 @@
 
 mod commands;
 mod erasure;
+mod fields;
 mod lines;
+mod owners;
 mod rows;
 mod transfers;
 

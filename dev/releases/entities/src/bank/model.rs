@@ -31,15 +31,12 @@ pub(crate) enum AccountEvent {
     Noted(Noted),
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(super) cents: i64,
     /// A snapshot lists the fields that it leaves out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) notes: Vec<String>,
-    /// The events after the snapshot. Only this reveals an unreadable snapshot, because it is no error.
-    #[serde(skip)]
-    pub(super) replayed: u64,
 }
 
 impl Aggregate for Account {
@@ -51,7 +48,6 @@ impl Aggregate for Account {
             AccountEvent::Booked(booked) => self.cents += booked.cents,
             AccountEvent::Noted(Noted(note)) => self.notes.push(note.clone()),
         }
-        self.replayed += 1;
     }
 
     fn configure_repository(accounts: Repository<Self>, _: &EventBus) -> Repository<Self> {

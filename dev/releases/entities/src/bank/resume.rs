@@ -57,9 +57,9 @@ pub(crate) async fn resume(post: &Postrider, tables: &Tables, age: Age) {
 
 async fn assert_accounts(post: &Postrider) {
     let accounts = post.entities::<Account>().unwrap();
-    for (id, state) in [("ann", (530, 1, 1)), ("bob", (210, 0, 0)), ("gone", (0, 0, 0))] {
+    for (id, state) in [("ann", (530, 1)), ("bob", (210, 0)), ("gone", (0, 0))] {
         let account = accounts.load(id).await.unwrap();
-        assert_eq!((account.cents, account.notes.len(), account.replayed), state, "{id}");
+        assert_eq!((account.cents, account.notes.len()), state, "{id}");
     }
     for (id, bookings) in
         [("ann", &[Some(500), None, Some(30)][..]), ("bob", &[Some(200), Some(10)]), ("gone", &[])]

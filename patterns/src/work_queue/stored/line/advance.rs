@@ -4,21 +4,23 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use chrono::TimeDelta;
 use futures_util::future::join_all;
-use postrider_core::{Env, Error, ErrorKind, Result};
+use postrider_core::{Address, Env, Envelope, Error, ErrorKind, Result};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::{HOLDING, Head, check_at, check_key, check_now, lined_envelope};
+use super::{HOLDING, Head, check_at, check_key, check_now, lined_envelope, place_of};
 use crate::{
     background::Conflicts,
     store::{
-        BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Next, Store, decode, encode,
+        BATCH, Changes, Duty, Expected, Item, ItemChange, ItemQuery, Lane, Next, Store, Tenant,
+        decode, decode_envelope, encode, encode_envelope,
         kinds::{LINE_CHECK, LINE_HEAD, LINED_COMMAND},
     },
     work_queue::stored::{
         StoredStatus,
         dispatch::Submission,
+        marks,
         merger::rest_after,
         record::Record,
         records::{Records, Versioned},
@@ -34,6 +36,9 @@ const PATIENCE: TimeDelta = TimeDelta::minutes(1);
 /// reported.
 const MIN_PAUSE: TimeDelta = TimeDelta::seconds(4);
 const MAX_PAUSE: TimeDelta = TimeDelta::minutes(15);
+
+/// A redriven command waits this long for earlier ones of the same redrive, which other workers may have received.
+const GATHERING: TimeDelta = TimeDelta::seconds(2);
 
 pub(crate) struct Lines {
     records: Records,
@@ -119,9 +124,20 @@ impl Lines {
             // Before the record, because the end of the task changes both.
             let check_key = check_key(line, &head.task);
             let check = expected(self.store().item(LINE_CHECK, &check_key).await?.as_ref());
-            let record = self.records.read(&head.task).await?.map(|current| current.record);
-            if let Some(record) = record.filter(|record| !record.status.is_finished()) {
-                return Ok(self.wait(line, (&head, item), check, &record, !first.is_empty()));
+            let current = self.records.read(&head.task).await?;
+            if let Some(current) = current.filter(|it| it.record.line.is_some()) {
+                let record = &current.record;
+                if !record.status.is_finished() || record.holds_line() {
+                    let moved = self.follow_tenant(line, (&head, item), &current).await?;
+                    return Ok(moved.unwrap_or_else(|| {
+                        self.wait(line, (&head, item), check, record, !first.is_empty())
+                    }));
+                }
+                if record.status == StoredStatus::Failed {
+                    // A redrive either conflicts with this change, or finds that it must wait for its turn.
+                    let left = Record { line: None, ..current.record };
+                    changes = changes.item(left.put(&head.task, Some(current.version))?);
+                }
             }
             changes = changes.item(ItemChange::delete(LINE_CHECK, check_key).expect(check));
         }
@@ -132,9 +148,20 @@ impl Lines {
         let id = Submission(&task).id().to_owned();
         let (current, lane) =
             tokio::try_join!(self.records.read(&id), self.store().lane(LINED_COMMAND, &first.key))?;
+        let now = self.records.now();
+        let redriven = current
+            .as_ref()
+            .map(|it| &it.record)
+            .filter(|it| it.place.is_some() && !it.status.is_final());
+        if let Some(end) = redriven
+            .map(|it| it.updated_at + GATHERING)
+            .filter(|end| now < *end && *end <= now + GATHERING)
+        {
+            let first = changes.expect_item(LINED_COMMAND, &*first.key, first.version);
+            return Ok(first.item(free).item(check_at(line, &id, end)));
+        }
         changes = changes
             .item(ItemChange::delete(LINED_COMMAND, &*first.key).expect(expected(Some(&first))));
-        let now = self.records.now();
         let check_next = check_now(line, &id, now);
         let Some(Versioned { record, version }) = current else {
             return Ok(changes.item(free).item(check_next));
@@ -146,16 +173,65 @@ impl Lines {
                 .transpose()?;
             return Ok(ended.into_iter().fold(changes.item(free).item(check_next), Changes::item));
         }
-        let head = ItemChange {
-            data: Some(encode(&Head { task: id.clone(), since: now })?.into()),
-            ..free
+        let task = moved(task, &record.tenant, &lane.tenant);
+        let record = Record { place: place_of(&first), ..record };
+        Ok(changes.and(self.publish(
+            line,
+            free,
+            Versioned { record, version },
+            task,
+            &lane.tenant,
+        )?))
+    }
+
+    /// Returns the changes that make a task the head, and publish it. `free` would delete the earlier head.
+    fn publish(
+        &self,
+        line: Uuid,
+        free: ItemChange,
+        current: Versioned,
+        task: Envelope,
+        tenant: &Tenant,
+    ) -> Result<Changes> {
+        let Versioned { record, version } = current;
+        let now = self.records.now();
+        let id = Submission(&task).id().to_owned();
+        let envelope = Some(encode_envelope(&task)?.into());
+        let head = Head { task: id.clone(), since: now, envelope, tenant: tenant.clone() };
+        let head = ItemChange { data: Some(encode(&head)?.into()), ..free };
+        let record = Record {
+            line: Some(line),
+            tenant: tenant.clone(),
+            queue: task.address.routing_key().to_owned(),
+            redrives: marks::redrives(&task.message),
+            edit: record.edit.clone(),
+            ..record.renewed(now)
         };
-        let record = Record { line: Some(line), edit: record.edit.clone(), ..record.renewed(now) };
-        let changes = changes
-            .item(head)
+        let changes = Changes::new()
+            .item(head.in_lane(Lane::new(tenant.clone(), "")))
             .item(check_at(line, &id, now + MIN_PAUSE))
             .item(record.put(&id, Some(version))?);
-        Ok(changes.publish(id, task).for_tenant(&lane.tenant))
+        Ok(changes.publish(id, task).for_tenant(tenant))
+    }
+
+    /// Returns the changes that publish the head again, if an operator has given it to another tenant since its publication.
+    async fn follow_tenant(
+        &self,
+        line: Uuid,
+        (head, item): (&Head, &Item),
+        current: &Versioned,
+    ) -> Result<Option<Changes>> {
+        let record = &current.record;
+        let Some(copy) = head.copy(record).filter(|_| !record.status.is_finished()) else {
+            return Ok(None);
+        };
+        let tenant = self.store().lane(LINE_HEAD, &item.key).await?.tenant;
+        if tenant == head.tenant || tenant == record.tenant {
+            return Ok(None);
+        }
+        let task = moved(decode_envelope(copy)?, &head.tenant, &tenant);
+        let free = ItemChange::delete(LINE_HEAD, &*item.key).expect(expected(Some(item)));
+        self.publish(line, free, current.clone(), task, &tenant).map(Some)
     }
 
     /// Returns the changes that check an unfinished head again later.
@@ -172,14 +248,25 @@ impl Lines {
         let pause = age.clamp(if has_followers { MIN_PAUSE } else { PATIENCE }, MAX_PAUSE);
         let mut changes =
             Changes::new().item(check_at(line, &head.task, now + pause).expect(check));
-        if item.owner.is_none() && age >= PATIENCE && (has_followers || record.started_at.is_some())
-        {
+        let is_late = age >= PATIENCE && (has_followers || record.started_at.is_some());
+        if item.owner.is_none() && (is_late || record.holds_line()) {
             let holding =
                 ItemChange::put(LINE_HEAD, &*item.key, item.data.clone()).owned_by(HOLDING);
             changes = changes.item(holding.expect(expected(Some(item))));
         }
         changes
     }
+}
+
+/// Gives the queue of a task the prefix of its new tenant.
+fn moved(mut task: Envelope, from: &Tenant, to: &Tenant) -> Envelope {
+    if from.prefix() != to.prefix()
+        && task.address.exchange_name().is_empty()
+        && let Some(name) = task.address.routing_key().strip_prefix(from.prefix())
+    {
+        task.address = Address::queue(format!("{}{name}", to.prefix()));
+    }
+    task
 }
 
 fn expected(item: Option<&Item>) -> Expected {

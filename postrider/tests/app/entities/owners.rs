@@ -1,0 +1,67 @@
+//! Two services have the same name for a command or a projection.
+
+use postrider::ErrorKind;
+use tokio::time::sleep;
+
+use super::*;
+
+#[derive(Default)]
+struct Card;
+
+impl Aggregate for Card {
+    const TYPE: &'static str = "card";
+    type Event = Booked;
+
+    fn apply(&mut self, _: &Booked) {}
+}
+
+#[derive(Serialize, Deserialize, Command)]
+#[command("book", entity = "card", reply = i64)]
+struct BookOnCard(i64);
+
+fn book_on_card(card: &mut Entity<Card>, command: &BookOnCard) -> anyhow::Result<i64> {
+    card.record(Booked(command.0));
+    Ok(-1)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_runs_once_while_its_service_is_renamed() -> anyhow::Result<()> {
+    let post = connect();
+    let _old = post.service("bank").decide(book).start().await?;
+    let _new = post.service("accounts").decide(book).start().await?;
+    for total in 1..=5 {
+        assert_eq!(post.send("7", &Book(1)).await?, total);
+    }
+    sleep(10 * SECOND).await;
+    assert_eq!(post.entities::<Account>()?.load("7").await?.version(), 5);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_runs_only_on_its_own_type_of_entity() -> anyhow::Result<()> {
+    let post = connect();
+    let _bank = post.service("bank").decide(book).start().await?;
+    let error = post.service("cards").decide(book_on_card).start().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Mismatch && error.to_string().contains("'bank'"), "{error}");
+
+    let store: Arc<dyn Store> = Arc::new(InMemoryStore::new(post.transport().env().clone()));
+    let other = Postrider::new(post.transport()).with_store(&store);
+    let _cards = other.service("cards").decide(book_on_card).start().await?;
+    assert_eq!((post.send("7", &Book(5)).await?, post.send("8", &BookOnCard(5)).await?), (5, -1));
+    sleep(SECOND).await;
+    assert_eq!(other.entities::<Card>()?.load("7").await?.version(), 0);
+    assert_eq!(post.entities::<Account>()?.load("8").await?.version(), 0);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_projection_can_change_its_service_or_its_type_but_not_both() -> anyhow::Result<()> {
+    let post = connect();
+    let _bank = post.service("bank").rows::<Balance>().start().await?;
+    sleep(SECOND).await;
+    let error = post.service("reports").rows::<next::Balance<1>>().start().await.unwrap_err();
+    assert!(error.to_string().contains("choose another `NAME`"), "{error}");
+    post.service("reports").rows::<Balance>().start().await?.stop().await;
+    post.service("bank").rows::<next::Balance<1>>().start().await?.stop().await;
+    Ok(())
+}
