@@ -106,12 +106,14 @@ impl Watched for Sqlite {
             entries.filter_map(move |it| fs::read_to_string(path_of(it.unwrap().path())).ok())
         };
         // Also a writer that only waits for its turn takes a lock for a moment.
+        // The lock of the kind FLOCK is on another file, and lasts as long as the process.
+        let blocks_writers = |lock: &str| lock.contains(" WRITE ") && !lock.contains("FLOCK");
         let has_write_lock = async || {
             old.signal(Signal::STOP);
             // The signal reaches its threads a little later.
             let is_running = || texts("task", |it| it.join("stat")).any(|it| !it.contains(") T "));
             eventually(is_running, |it| !it).await;
-            let has_lock = texts("fdinfo", |it| it).any(|it| it.contains(" WRITE "));
+            let has_lock = texts("fdinfo", |it| it).any(|it| it.lines().any(blocks_writers));
             if has_lock {
                 old.signal(Signal::CONT);
             }
