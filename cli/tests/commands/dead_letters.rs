@@ -11,7 +11,7 @@ use postrider::{
     dead_letters::DeadMessage,
     message::dead_letter_topology,
 };
-use postrider_testkit::wait::eventually;
+use postrider_testkit::wait::{eventually, eventually_async};
 use serde_json::{Value, json};
 use tokio_postgres::NoTls;
 
@@ -254,8 +254,10 @@ async fn requeues_and_drops_only_the_messages_without_a_handler() {
         eventually(|| print(&["count", &world.queue]), |it| it == "1 waiting\n").await;
         assert_eq!(print(arguments), result);
     }
+    // `drop` has searched the queue, and the broker takes a moment to return the message.
     for queue in [world.queue.clone(), format!("dead_letter_{}", world.queue)] {
-        assert_eq!(world.transport.queue_info(&queue).await.unwrap().unwrap().ready, 1);
+        let ready = async || world.transport.queue_info(&queue).await.unwrap().unwrap().ready;
+        eventually_async(ready, |it| *it == 1).await;
     }
     let instance =
         world.transport.consumer(&world.queue, ConsumerOptions::default()).await.unwrap();
