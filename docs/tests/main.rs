@@ -13,6 +13,8 @@
 mod conflicts;
 #[cfg(target_os = "linux")]
 mod diesel_transactions;
+#[cfg(target_os = "linux")]
+mod erased_data;
 mod idle;
 mod markdown;
 #[cfg(target_os = "linux")]

@@ -136,6 +136,17 @@ mod postgres {
         let _service = post.service("users").decide_in(&pool, claim).start().await?;
         post.send("1", &Claim("ann".into())).await?;
 
+        // A pool can leave a dropped transaction open.
+        let (mut tx, mut user) = (
+            pool.begin_with("begin isolation level read committed").await?,
+            Entity::<User>::new("4"),
+        );
+        user.record(Claimed);
+        post.in_transaction(&mut tx).apply(post.entities::<User>()?.changes(&user)?).await?;
+        let limit = sqlx::query_scalar::<_, String>("show idle_in_transaction_session_timeout");
+        assert_eq!(limit.fetch_one(&mut *tx).await?, "15s");
+        tx.rollback().await?;
+
         let twice = post.send_kept("2", &Claim("ann".into())).await?;
         let error = post.result(&twice).await.unwrap_err();
         assert!(error.to_string().contains("an earlier statement"), "{error}");

@@ -63,8 +63,13 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
     let mut options = CallOptions::default().with_timeout(Duration::from_secs(arguments.timeout));
     options.idempotency_key = arguments.idempotency_key;
     let call = async |transport: &Arc<dyn Transport>, naming: &Naming| {
-        check_kind(transport, naming, &service, usize::from(command) + 2 * usize::from(query))
-            .await?;
+        check_kind(
+            transport,
+            naming,
+            (&service, &method),
+            usize::from(command) + 2 * usize::from(query),
+        )
+        .await?;
         // The name is part of the idempotency key.
         let client = RpcClient::builder(transport).name("postrider").connect().await?;
         let Reply(reply) = if command {
@@ -85,12 +90,12 @@ pub(crate) async fn run(arguments: Arguments) -> Result<String> {
 async fn check_kind(
     transport: &Arc<dyn Transport>,
     naming: &Naming,
-    service: &str,
+    (service, method): (&str, &str),
     kind: usize,
 ) -> Result<()> {
     let kinds = [
         (naming.rpc_queue(service), "It handles calls: use neither --command nor --query"),
-        (naming.command_queue(service), "It handles commands: add --command"),
+        (naming.command_queue(service, method), "It handles commands: add --command"),
         (naming.query_queue(service), "It handles queries: add --query"),
     ];
     // Other errors are left to the call, which needs fewer permissions, and finds standby queues.

@@ -38,7 +38,10 @@ pub(super) async fn other_purpose(
     }
     let by_name = [
         (naming.rpc_queue("\0"), "calls; use `postrider call \0 METHOD JSON`"),
-        (naming.command_queue("\0"), "commands; use `postrider call \0 TYPE JSON --command`"),
+        (
+            naming.command_queue("", "\0"),
+            "commands; use `postrider call SERVICE \0 JSON --command`",
+        ),
         (naming.query_queue("\0"), "queries; use `postrider call \0 TYPE JSON --query`"),
         (
             naming.dead_letter_queue("\0"),

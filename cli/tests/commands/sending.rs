@@ -104,16 +104,14 @@ async fn calls_methods_commands_and_queries() {
     assert_eq!(run(&world.with(&["call", "shop", "echo", ORDER, "--query"])), reply);
     for (queue, fitting) in [
         ("rpc_shop", "call shop METHOD"),
-        ("commands_shop", "--command"),
+        ("command_pay", "SERVICE pay JSON --command"),
         ("queries_shop", "--query"),
     ] {
         let error = fail(1, &world.with(&["submit", queue]));
         assert!(error.contains("not for tasks") && error.contains(fitting), "{error}");
     }
-    let queues = ["rpc_shop", "commands_shop", "queries_shop"];
-    world
-        .remove(&queues, &["rpc_shop", "commands_shop", "queries_shop", "command_bus", "query_bus"])
-        .await;
+    let queues = ["rpc_shop", "command_pay", "command_rest", "command_fail", "queries_shop"];
+    world.remove(&queues, &[&queues[..], &["command_bus", "query_bus"]].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

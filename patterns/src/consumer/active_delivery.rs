@@ -82,7 +82,7 @@ impl ActiveDelivery {
         (scope, slot): (&Scope, Slot),
     ) {
         let (runner, queue) = (&*self.runner, &info.queue);
-        let (writer, mut is_rejected) = (&runner.dead_letters, false);
+        let (writer, mut is_rejected) = (runner.dead_letters.of(queue), false);
         match writer.try_store(envelope, info, error).await {
             Ok(()) => {}
             Err(refused) if is_refused(refused.kind()) && writer.drops_refused() => {

@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     mem,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -168,8 +169,8 @@ pub(crate) struct Counters {
     parked: OnceLock<AtomicU64>,
     pub(crate) demand: Demand,
     pub(crate) in_progress: InProgress,
-    /// Whether a standby queue replaces the queue.
-    pub(crate) is_on_standby: AtomicBool,
+    /// The queues that a standby queue replaces.
+    pub(crate) on_standby: Mutex<BTreeSet<String>>,
     pub(crate) paused: PausedQueues,
     pub(crate) obstacles: Obstacles,
     pub(crate) tolerance: Arc<Tolerance>,

@@ -4,7 +4,7 @@
 //! rejected message. If it cannot be stored, the queue is paused. A retry of the message would run
 //! its handler again. One that is too large concerns only its own message, so it pauses nothing.
 
-use std::{sync::Arc, time::Duration};
+use std::{iter::once, sync::Arc, time::Duration};
 
 use postrider_core::{
     Address, DeliveryInfo, Env, Envelope, Error, ErrorKind, Escaped, Headers, Publisher,
@@ -21,6 +21,7 @@ use super::{
 use crate::{
     background::Backoff,
     error::{HandlerError, truncate},
+    io::standby,
     message::{
         Naming, format_time, headers,
         parked::{PARKED_KEY, PARKED_NUMBER},
@@ -43,6 +44,8 @@ pub(crate) struct DeadLetterWriter {
     may_drop: bool,
     /// Ends the wait of a dead letter that is too large.
     halt: CancellationToken,
+    /// The writers of the further queues of its loop.
+    others: Arc<[Self]>,
 }
 
 impl DeadLetterWriter {
@@ -64,7 +67,25 @@ impl DeadLetterWriter {
             counters: Arc::clone(counters),
             may_drop: false,
             halt: CancellationToken::new(),
+            others: Arc::default(),
         }
+    }
+
+    /// For a loop that also consumes the queues of `others`.
+    pub(crate) fn beside(mut self, others: impl IntoIterator<Item = Self>) -> Self {
+        self.others = others.into_iter().collect();
+        self
+    }
+
+    /// Returns the writer for a message from `queue`.
+    pub(super) fn of(&self, queue: &str) -> &Self {
+        let queue = standby::original(queue).unwrap_or(queue);
+        self.others.iter().find(|it| it.target.source_queue == queue).unwrap_or(self)
+    }
+
+    /// Describes its own queue, and those [beside](Self::beside) it.
+    pub(crate) fn sources(&self) -> impl Iterator<Item = ConsumedQueue> {
+        once(self).chain(&*self.others).map(|it| it.consumed(&it.target.source_queue))
     }
 
     /// Returns an error if the broker refuses a dead letter, instead of pausing the queue.

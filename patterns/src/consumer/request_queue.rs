@@ -7,7 +7,7 @@
 use std::{
     future::pending,
     pin::Pin,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -15,7 +15,7 @@ use std::{
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use postrider_core::{
     Binding, Capabilities, Consumer, ConsumerOptions, Delivery, Error, Escaped, Exchange, Queue,
-    QueueKind, Result, Target, Topology, Transport, TransportEvent,
+    QueueKind, Result, Target, Topology, Transport, TransportEvent, sync::lock,
 };
 use tokio::{
     sync::mpsc,
@@ -218,7 +218,7 @@ impl Supervisor {
                 () = wait_for_outage(&self.requests, &mut self.events) => {}
                 () = linger(&self.requests) => {
                     self.send(Change::CloseStandby);
-                    self.counters.is_on_standby.store(false, Ordering::Relaxed);
+                    lock(&self.counters.on_standby).remove(&*self.requests.queue.name);
                     wait_for_outage(&self.requests, &mut self.events).await;
                 }
             }
@@ -293,7 +293,7 @@ impl Supervisor {
             let why = format!("the queue's node is down, and its standby queue failed: {error}");
             Error::new(error.kind(), "consume", why).with_context("queue", &*queue)
         })?;
-        self.counters.is_on_standby.store(true, Ordering::Relaxed);
+        lock(&self.counters.on_standby).insert(queue.clone());
         tracing::warn!(queue, "queue is down; consuming its standby queue");
         Ok(consumer)
     }

@@ -164,7 +164,7 @@ impl Running {
         self.gauge.clone()
     }
 
-    /// The consumed queue.
+    /// The consumed queue. A server of commands has several, and returns `commands_{service}`.
     #[must_use]
     pub fn queue(&self) -> &str {
         &self.gauge.queue

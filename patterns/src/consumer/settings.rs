@@ -22,8 +22,6 @@ pub(crate) struct Settings {
     pub(crate) is_concurrency_set: bool,
     pub(crate) has_batches: bool,
     pub(crate) prefetch: Option<u16>,
-    /// For messages that may wait without a part of the concurrency.
-    pub(crate) min_default_prefetch: u16,
     pub(crate) handler_timeout: Option<Duration>,
     pub(crate) consumer_timeout: Option<Duration>,
     /// Whether the prefetch may grow with fast handlers, and is lowered if waiting messages exceed the consumer timeout.
@@ -58,7 +56,6 @@ impl Default for Settings {
             is_concurrency_set: false,
             has_batches: false,
             prefetch: None,
-            min_default_prefetch: 0,
             handler_timeout: None,
             consumer_timeout: None,
             adapts_prefetch: false,
@@ -106,7 +103,7 @@ impl Settings {
         self.prefetch.unwrap_or_else(|| {
             let wanted = u16::try_from(self.concurrency.saturating_mul(3)).unwrap_or(MAX_DEFAULT);
             let min = u16::try_from(self.concurrency).unwrap_or(u16::MAX);
-            wanted.min(MAX_DEFAULT).max(min).max(self.min_default_prefetch)
+            wanted.min(MAX_DEFAULT).max(min)
         })
     }
 

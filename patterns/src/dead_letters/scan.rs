@@ -66,7 +66,7 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Starts a scan. Meanwhile, no other scan can redrive or remove its dead letters.
+    /// Starts a scan whose dead letters no other scan can redrive or remove.
     pub(super) async fn changing(dead_letters: &'a DeadLetters, extent: Extent) -> Result<Self> {
         let Some(browser) = dead_letters.browser() else {
             return Self::reading(dead_letters, extent).await;

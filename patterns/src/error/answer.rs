@@ -1,4 +1,4 @@
-//! Tells an answer from a failure, for sagas and the lines of entities.
+//! Decides which errors are refusals. A saga or a line goes on after a refusal, and waits after any other error.
 
 use super::{ErrorClass, HandlerError, codes};
 

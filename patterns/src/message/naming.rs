@@ -50,7 +50,7 @@ pub enum NameTemplate {
     SagaQueue,
     /// Topic exchange of commands and their results. Default: `command_bus`.
     CommandExchange,
-    /// Queue of the commands to a service. Default: `commands_{service}`.
+    /// Queue of the commands of one type. Default: `command_{type}`. It can also contain `{service}`.
     CommandQueue,
     /// Topic exchange of queries. Default: `query_bus`.
     QueryExchange,
@@ -89,7 +89,7 @@ impl NameTemplate {
             Self::SagaExchange => "saga_bus",
             Self::SagaQueue => "saga_transactions",
             Self::CommandExchange => "command_bus",
-            Self::CommandQueue => "commands_{service}",
+            Self::CommandQueue => "command_{type}",
             Self::QueryExchange => "query_bus",
             Self::QueryQueue => "queries_{service}",
             Self::DeadLetterExchange => "dead_letter_exchange",
@@ -344,10 +344,10 @@ impl Naming {
         self.name(NameTemplate::CommandExchange, &[])
     }
 
-    /// The queue of the commands to `service`.
+    /// The queue in which `service` receives the commands of a type.
     #[must_use]
-    pub fn command_queue(&self, service: &str) -> String {
-        self.name(NameTemplate::CommandQueue, &[("{service}", service)])
+    pub fn command_queue(&self, service: &str, command_type: &str) -> String {
+        self.name(NameTemplate::CommandQueue, &[("{service}", service), ("{type}", command_type)])
     }
 
     /// The topic exchange of queries.

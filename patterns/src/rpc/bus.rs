@@ -33,9 +33,9 @@ impl Bus {
         }
     }
 
-    pub(super) fn queue(self, naming: &Naming, service: &str) -> String {
+    pub(super) fn queue(self, naming: &Naming, service: &str, request_type: &str) -> String {
         match self {
-            Self::Commands => naming.command_queue(service),
+            Self::Commands => naming.command_queue(service, request_type),
             Self::Queries => naming.query_queue(service),
         }
     }

@@ -9,7 +9,9 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use postrider_core::{ConnectionState, Env, Error, Health, MissingResource, Transport, watch};
+use postrider_core::{
+    ConnectionState, Env, Error, Health, MissingResource, Transport, sync::lock, watch,
+};
 use tokio::time::sleep;
 
 use super::{
@@ -280,8 +282,8 @@ impl ServiceMonitor {
         }
         let mut vanished: BTreeSet<_> = lost.iter().map(|it| format!("queue '{it}'")).collect();
         for LoopMonitor { gauge, .. } in &*self.loops {
-            if gauge.counters.is_on_standby.load(Ordering::Relaxed) {
-                missing.retain(|it| !is_about_queue(&it.entity, &gauge.queue));
+            for queue in &*lock(&gauge.counters.on_standby) {
+                missing.retain(|it| !is_about_queue(&it.entity, queue));
             }
             missing.extend(gauge.counters.vanished.missing());
             vanished.extend(gauge.counters.vanished.since_start());

@@ -69,7 +69,7 @@ async fn handlers_of_all_patterns_share_a_state(world: &World) {
     QueryBus::new(&transport).await.unwrap().ask(&Add(5)).await.unwrap();
     sagas.run::<()>("take_order", "saga", &6).await.unwrap();
     let calls = eventually(|| calls.items(), |calls| calls.len() == 6).await;
-    let expected = ["commands_a 4", "event 1", "queries_a 5", "rpc_rpc 3", "saga 6", "task 2"];
+    let expected = ["command_add 4", "event 1", "queries_a 5", "rpc_rpc 3", "saga 6", "task 2"];
     assert_eq!(sorted(calls), expected);
 }
 

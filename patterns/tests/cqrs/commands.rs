@@ -206,7 +206,7 @@ async fn undecodable_commands_are_answered_and_dead_lettered(world: &World) {
     assert_eq!(text(&reply, headers::ERROR_CODE), Some("UNDECODABLE"));
     let body: Value = serde_json::from_slice(&reply.body).unwrap();
     assert!(body["error"].as_str().unwrap().contains("command_id"), "{body}");
-    let dead_letters = world.dead_letters(&transport, "commands_orders");
+    let dead_letters = world.dead_letters(&transport, "command_create_order");
     wait_for_dead_letters(&dead_letters, 1).await;
 }
 

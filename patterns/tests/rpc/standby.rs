@@ -152,7 +152,7 @@ async fn commands_and_queries_continue_on_the_standby_queue(world: &World) {
     for outage in OUTAGES {
         commands.send("a", &double(1)).await.unwrap();
         queries.ask(&double(1)).await.unwrap();
-        cluster.fail("commands_math", outage);
+        cluster.fail("command_double", outage);
         cluster.fail("queries_math", outage);
         let (request, start) = (double(2), Env::system().now());
         let (command, query) = tokio::join!(commands.send("a", &request), queries.ask(&request));
@@ -168,7 +168,7 @@ async fn commands_and_queries_continue_on_the_standby_queue(world: &World) {
             assert_eq!(commands.send("a", &double(number)).await.unwrap(), 2 * number);
             sleep(SECOND).await;
         }
-        assert_eq!(consumers(&*transport, "commands_math.postrider-standby").await, Some(0));
+        assert_eq!(consumers(&*transport, "command_double.postrider-standby").await, Some(0));
     }
 }
 
@@ -201,7 +201,7 @@ async fn a_new_server_retries_the_standby_queue(world: &World) {
 async fn new_servers_declare_their_queue_after_slow_lookups(world: &World) {
     let (cluster, transport) = Cluster::start(world).await;
     let servers =
-        [("rpc_math", RpcServer::new("math")), ("commands_math", RpcServer::commands("math"))];
+        [("rpc_math", RpcServer::new("math")), ("command_double", RpcServer::commands("math"))];
     for (queue, server) in servers {
         cluster.fail(queue, Outage::Slow);
         let recovery = async {
@@ -268,7 +268,7 @@ async fn a_late_rejection_of_a_command_is_not_throttling(world: &World) {
     let server = doubling(RpcServer::commands("math")).start(&transport).await.unwrap();
     server.stop(SECOND).await;
     let commands = CommandBus::new(&transport).await.unwrap();
-    cluster.fail("commands_math", Outage::Frozen);
+    cluster.fail("command_double", Outage::Frozen);
     let send = async |number: u32| {
         sleep(number * SECOND).await;
         commands.send("a", &double(1)).await.unwrap_err()
@@ -339,9 +339,9 @@ async fn messages_in_the_queue_outlast_the_outage(world: &World) {
 async fn the_queue_of_a_removed_node_is_declared_again(world: &World) {
     let (cluster, transport) = Cluster::start(world).await;
     let server = doubling(RpcServer::commands("math")).start(&transport).await.unwrap();
-    cluster.fail("commands_math", Outage::Stopped);
+    cluster.fail("command_double", Outage::Stopped);
     sleep(2 * SECOND).await;
-    remove_queue(&*world.transport().await, "commands_math").await;
+    remove_queue(&*world.transport().await, "command_double").await;
     cluster.restore();
     sleep(30 * SECOND).await;
     let commands = CommandBus::new(&transport).await.unwrap();

@@ -19,7 +19,7 @@ fn queues_and_exchanges() {
         (naming.saga_exchange(), "saga_bus"),
         (naming.saga_queue(), "saga_transactions"),
         (naming.command_exchange(), "command_bus"),
-        (naming.command_queue("users"), "commands_users"),
+        (naming.command_queue("users", "rename"), "command_rename"),
         (naming.query_exchange(), "query_bus"),
         (naming.query_queue("users"), "queries_users"),
         (naming.dead_letter_exchange(), "dead_letter_exchange"),

@@ -91,7 +91,7 @@ impl Pattern {
             Self::Task => ("invite", "dead_letter_invite"),
             Self::Call => ("rpc_mail", "replies"),
             Self::Query => ("queries_mail", "replies"),
-            Self::Command => ("commands_mail", "replies"),
+            Self::Command => ("command_invite", "replies"),
         };
         declare_queue(&*transport, Queue::exclusive("replies")).await;
         let message = message.with_type("invite").with_reply_to("replies");

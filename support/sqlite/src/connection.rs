@@ -104,9 +104,6 @@ pub fn is_locked(error: &rusqlite::Error) -> bool {
 /// writes continuously.
 #[must_use]
 pub fn wait_for_lock(attempt: i32) -> bool {
-    if attempt >= MAX_READER_WAIT && log::interrupt_whole_move() {
-        return false;
-    }
     thread::sleep(Duration::from_millis(1));
     attempt < MAX_LOCK_WAIT
 }

@@ -12,6 +12,7 @@ use chrono::{DateTime, Utc};
 use rusqlite::Connection;
 
 use crate::{
+    access::explain_opening,
     error::gone,
     identity::{Found, Part, beside},
     lock,
@@ -63,15 +64,15 @@ pub(crate) enum Log {
 
 impl OpenFile {
     /// Call it before a connection is opened.
-    pub(crate) fn prepare(path: &Path) -> rusqlite::Result<()> {
+    pub(crate) fn prepare(path: &Path) -> postrider_core::Result<()> {
         let Ok(path) = path.canonicalize() else { return Ok(()) };
         let is_this = |file: &Self| file.path() == path && file.is_database_in_place();
         let open = lock(&OPEN).iter().find(|(it, _)| is_this(it)).map(|(it, _)| Arc::clone(it));
         match open {
             // SQLite would combine a new log with the index of the old one.
-            Some(file) => file.check(),
+            Some(file) => file.check().map_err(|error| explain_opening(&path, &error)),
             None => {
-                rescue::wait_for_others(&path);
+                rescue::check_complete(&path)?;
                 Reserve::of(&path).spend_if_full();
                 Ok(())
             }
@@ -193,12 +194,6 @@ impl OpenFile {
                 return;
             }
             thread::sleep(Duration::from_millis(1));
-        }
-    }
-
-    pub(crate) fn admit_writers(&self) {
-        if let Some(locks) = lock(&self.locks).as_ref() {
-            locks.admit_writers();
         }
     }
 

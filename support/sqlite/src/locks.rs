@@ -110,7 +110,7 @@ mod system {
             self.index.as_ref().is_some_and(locked)
         }
 
-        pub(crate) fn admit_writers(&self) {
+        fn admit_writers(&self) {
             if let Some(index) = &self.index {
                 let _was_not_locked = set(index, F_UNLCK, WRITER.start..CHECKPOINTER.end);
             }
@@ -198,10 +198,6 @@ mod system {
         }
 
         pub(crate) fn exclude_writers(&self) -> bool {
-            match *self {}
-        }
-
-        pub(crate) fn admit_writers(&self) {
             match *self {}
         }
 

@@ -1,18 +1,16 @@
-//! Saves the commits of a log that was deleted while the database was open. A rescue saves all of them, or changes nothing.
+//! Saves the commits of a log that was deleted while the database was open. A rescue saves all of them, or none.
 //!
-//! It copies the database through an open connection, and renames the copy over the file. No reader can hinder that, and
-//! a kill leaves either file. Connections that stay open keep the old file, so they cannot damage the new one later.
-//!
-//! If the disk has no space for a copy, the log is moved into the file instead. That must wait until no reader needs older
-//! pages, and a kill can interrupt it.
+//! It copies the database through an open connection, and leaves it to the operator to put the copy in place. Another program
+//! may have opened the old file without reading it yet. No lock shows that, and its first read would combine the old file with the
+//! log of the new one.
 
 use std::{
     fs::{self, File},
-    io::{self, Read},
+    io,
     path::{Path, PathBuf},
 };
 
-use postrider_core::Escaped;
+use postrider_core::{Error, ErrorKind, Escaped};
 use rusqlite::{
     Connection,
     backup::{Backup, StepResult},
@@ -22,7 +20,7 @@ use crate::{
     SECOND, connection,
     file::{Log, OpenFile},
     identity::{beside, identity},
-    log, now,
+    now,
     owner::give_to_owner_of,
     reserve::Reserve,
 };
@@ -59,8 +57,8 @@ impl Rescue {
             Ok(is_saved) => {
                 if is_saved {
                     tracing::warn!(
-                        %path,
-                        "commits of the deleted log saved; restart each program that has the file open"
+                        %path, advice = %Escaped(advice(file.path())),
+                        "commits of the deleted log saved"
                     );
                 }
                 *self = Self::Done;
@@ -78,13 +76,30 @@ impl Rescue {
     }
 }
 
-/// Returns false if the database was replaced meanwhile, as by the rescue of another process.
+fn saved_copy(database: &Path) -> PathBuf {
+    beside(database, "-rescued")
+}
+
+fn advice(database: &Path) -> String {
+    let (copy, database) = (saved_copy(database), database.display());
+    format!(
+        "stop each program that has '{database}' open, delete its -wal and -shm files, and then rename '{}' to it",
+        copy.display()
+    )
+}
+
+/// Returns false if another process has saved the log, or the database was replaced meanwhile.
 fn save(file: &OpenFile, connection: &Connection) -> Result<bool, String> {
     let is_needed = || match file.log() {
+        _ if saved_copy(file.path()).exists() => Ok(false),
         Log::Unaffected => Ok(false),
         Log::Orphaned => Ok(true),
         Log::Outdated => Err(OUTDATED.to_owned()),
     };
+    if file.log() == Log::Orphaned {
+        // Later commits would be confirmed to their programs, and be missing in the copy.
+        file.exclude_writers();
+    }
     if !is_needed()? {
         return Ok(false);
     }
@@ -94,22 +109,11 @@ fn save(file: &OpenFile, connection: &Connection) -> Result<bool, String> {
     if !is_needed()? {
         return Ok(false);
     }
-    // Later commits would be confirmed to their programs, and be missing in the copy.
-    file.exclude_writers();
-    let not_copied = match folder.as_ref().map(|it| replace(file, connection, &it.copy())) {
-        Ok(Ok(())) => return Ok(true),
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
-    if !is_needed()? {
-        return Ok(false);
-    }
-    move_in_place(file, connection, folder.as_ref().ok()).map(|()| true).map_err(|error| {
-        format!("cannot copy the file ({not_copied}), or move the log into it ({error})")
-    })
+    let copied = folder.and_then(|folder| write_copy(file, connection, &folder.copy()));
+    copied.map(|()| true).map_err(|error| format!("cannot copy the file: {error}"))
 }
 
-fn replace(file: &OpenFile, connection: &Connection, copy: &Path) -> io::Result<()> {
+fn write_copy(file: &OpenFile, connection: &Connection, copy: &Path) -> io::Result<()> {
     let path = file.path();
     check_space(path, size(connection)?)?;
     let created = File::create_new(copy)?;
@@ -117,16 +121,10 @@ fn replace(file: &OpenFile, connection: &Connection, copy: &Path) -> io::Result<
     give_to_owner_of(path, copy);
     copy_pages(connection, copy)?;
     created.sync_all()?;
-    // Closing it later would end the locks of the first connection to the new file.
-    drop(created);
     if file.log() != Log::Orphaned {
         return Err(io::Error::other(OUTDATED));
     }
-    // First, because the new file must not share them with the connections to the old one.
-    for suffix in ["-wal", "-shm"] {
-        remove(&beside(path, suffix))?;
-    }
-    fs::rename(copy, path)?;
+    fs::rename(copy, saved_copy(path))?;
     let _not_everywhere = path.parent().map(|folder| File::open(folder)?.sync_all());
     Ok(())
 }
@@ -140,31 +138,6 @@ fn copy_pages(from: &Connection, to: &Path) -> io::Result<()> {
     match copied.map_err(io::Error::other)? {
         StepResult::Done => Ok(()),
         _ => Err(io::Error::other("the file is locked")),
-    }
-}
-
-fn move_in_place(
-    file: &OpenFile,
-    connection: &Connection,
-    folder: Option<&Folder>,
-) -> io::Result<()> {
-    // SQLite overwrites the old pages before it appends the new ones.
-    let growth = size(connection)?.saturating_sub(fs::metadata(file.path())?.len());
-    check_space(file.path(), growth)?;
-    if let Some(probe) = folder.map(Folder::copy) {
-        // Unlike the free space of the disk, this shows a quota too.
-        remove(&probe)?;
-        io::copy(&mut io::repeat(1).take(growth), &mut File::create_new(&probe)?)?;
-        remove(&probe)?;
-    }
-    file.admit_writers();
-    let moved = log::move_all_or_nothing(connection);
-    if !matches!(moved, Ok(true)) {
-        file.exclude_writers();
-    }
-    match moved.map_err(io::Error::other)? {
-        true => Ok(()),
-        false => Err(io::Error::other("another connection has a transaction open; end it")),
     }
 }
 
@@ -201,11 +174,21 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Waits for the rescue of another process, which a new log would spoil. Deletes the copy of one that was killed.
-pub(crate) fn wait_for_others(database: &Path) {
+/// Refuses a database that lacks the commits of a saved copy.
+///
+/// It waits for the rescue of another process, which a new log would spoil, and deletes the copy of one that was killed.
+pub(crate) fn check_complete(database: &Path) -> postrider_core::Result<()> {
     if Folder::path_of(database).is_dir() {
         drop(Folder::enter(database));
     }
+    if !saved_copy(database).exists() {
+        return Ok(());
+    }
+    let why = format!(
+        "the log of the file was deleted, and only a copy has all commits; {}. If you have restored a backup, delete that copy",
+        advice(database)
+    );
+    Err(Error::new(ErrorKind::Closed, "open", why))
 }
 
 /// The locked folder of the copy, so that one process rescues at a time. Dropping it deletes the folder.

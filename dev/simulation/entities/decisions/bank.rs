@@ -3,12 +3,17 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use postrider::{
-    Aggregate, Entity, EventBus, Recorded, Repository, RowKey, RunningService, ViewRow, prelude::*,
+    Aggregate, Entity, EventBus, Recorded, Repository, RowKey, RunningService, ViewRow,
+    app::EntityCommand, prelude::*,
 };
 use postrider_testkit::simulation::Process;
 use serde::{Deserialize, Serialize};
 
-use super::{plan::Fate, world::World};
+use super::{
+    plan::Fate,
+    tables::{Ledger, with_receipt},
+    world::World,
+};
 use crate::{
     entities::account::{Booking, Kind, Known},
     history::OnDrop,
@@ -103,7 +108,7 @@ pub(super) fn group_of(account: usize) -> String {
     format!("group {}", account % 2)
 }
 
-fn book<const IS_NEW: bool>(
+pub(super) fn book<const IS_NEW: bool>(
     world: &World,
     account: &mut Entity<Account<IS_NEW>>,
     booking: Booking,
@@ -132,18 +137,30 @@ async fn start<const IS_NEW: bool>(
     world: &Arc<World>,
     process: &Process,
 ) -> postrider::Result<RunningService> {
-    let [one, two, three] = [(); 3].map(|()| Arc::clone(world));
-    let mut service = client(process)
-        .service("bank")
-        .decide(move |account, command: &Deposit| book::<IS_NEW>(&one, account, command.0))
-        .decide(move |account, command: &Withdraw| book::<IS_NEW>(&two, account, command.0))
-        .rows::<Statement<IS_NEW>>()
-        .rows::<Group<IS_NEW>>();
+    let mut service =
+        client(process).service("bank").rows::<Statement<IS_NEW>>().rows::<Group<IS_NEW>>();
+    service = deciding::<IS_NEW, Deposit>(service, world, process, |command| command.0);
+    service = deciding::<IS_NEW, Withdraw>(service, world, process, |command| command.0);
     if IS_NEW {
-        service = service
-            .decide(move |account, command: &Refund| book::<IS_NEW>(&three, account, command.0));
+        service = deciding::<IS_NEW, Refund>(service, world, process, |command| command.0);
+    }
+    if world.plan.has_tables {
+        service = service.tables(process.pool(), Ledger::<IS_NEW>);
     }
     service.start().await
+}
+
+fn deciding<const IS_NEW: bool, C: EntityCommand<Reply = Reply>>(
+    service: ServiceBuilder,
+    world: &Arc<World>,
+    process: &Process,
+    booking: fn(&C) -> Booking,
+) -> ServiceBuilder {
+    if world.plan.has_tables {
+        return service.decide_in(process.pool(), with_receipt::<IS_NEW, C>(world, booking));
+    }
+    let world = Arc::clone(world);
+    service.decide(move |account, command: &C| book::<IS_NEW>(&world, account, booking(command)))
 }
 
 pub(super) async fn supervise(world: Arc<World>, index: usize, process: Process) {

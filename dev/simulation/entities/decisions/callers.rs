@@ -178,6 +178,9 @@ pub(super) async fn act(world: &World, post: &Postrider, (time, act): &(Duration
                 if Projection::rebuild(post.store().unwrap(), &name, &[]).await.is_ok() {
                     note(REBUILT_LIST);
                 }
+                if world.plan.has_tables {
+                    let _may_fail = Projection::rebuild(post.store().unwrap(), "ledger", &[]).await;
+                }
             };
             let reads = [0, 10, 30, 100].map(async |millis| {
                 sleep(SECOND * millis / 1_000).await;

@@ -4,6 +4,7 @@ mod bank;
 mod callers;
 mod plan;
 mod promises;
+mod tables;
 mod world;
 
 use std::{sync::Arc, time::Duration};
@@ -22,16 +23,28 @@ use crate::{plan::SECOND, repairs::client, seeds::Seeds};
 /// All work must end within this time after the last fault.
 const SETTLING_TIME: Duration = Duration::from_secs(120);
 
-#[test]
-fn decisions_keep_their_promises() {
+fn simulation() -> Simulation {
     // The plan has its own deploys.
     let mut faults = Fault::ALL.to_vec();
     faults.retain(|fault| {
         !matches!(fault, Fault::Deploy | Fault::Rollback | Fault::Purge | Fault::FailingClaims)
     });
-    let simulation = Simulation::new().faults(&faults).duration(plan::DURATION).max_faults(5);
-    Seeds::new(0..60, &[0, 1, 6, 10]).run(&simulation, &promises::SITUATIONS, async |site| {
+    Simulation::new().faults(&faults).duration(plan::DURATION).max_faults(5)
+}
+
+#[test]
+fn decisions_keep_their_promises() {
+    Seeds::new(0..60, &[0, 1, 6, 10]).run(&simulation(), &promises::SITUATIONS, async |site| {
         scenario(Plan::new(site.seed()), site).await;
+    });
+}
+
+#[test]
+fn decisions_write_their_tables_once() {
+    let checks = [tables::RECEIPT, tables::NO_RECEIPT];
+    Seeds::new(0..6, &[0]).run(&simulation().with_sqlite(), &checks, async |site| {
+        sqlx::raw_sql(tables::TABLES).execute(site.pool()).await.unwrap();
+        scenario(Plan { has_tables: true, ..Plan::new(site.seed()) }, site).await;
     });
 }
 

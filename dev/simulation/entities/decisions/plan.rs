@@ -27,6 +27,8 @@ pub(super) struct Plan {
     pub(super) acts: Vec<(Duration, Act)>,
     /// The mistake that the check of the order must find.
     pub(super) is_unordered: bool,
+    /// Whether the bank also writes [tables](super::tables).
+    pub(super) has_tables: bool,
 }
 
 #[derive(Debug)]
@@ -80,7 +82,7 @@ impl Plan {
             (dice.pick(&[close_behind, dice.time() * 3 / 2]), dice.pick(&[rebuild, erase]))
         };
         let acts = (0..dice.below(5)).map(act).collect();
-        Self { instances: instances(&dice), commands, acts, is_unordered: false }
+        Self { instances: instances(&dice), commands, acts, is_unordered: false, has_tables: false }
     }
 
     pub(super) fn restarts(&self) -> impl Iterator<Item = &Restart> {

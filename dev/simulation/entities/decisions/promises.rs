@@ -16,6 +16,7 @@ use super::{
     bank::{FROZEN, NO_MONEY, Reply, amount},
     callers::{id_of, send},
     plan::{ACCOUNTS, Fate},
+    tables,
     world::{Sent, World},
 };
 use crate::{
@@ -148,6 +149,9 @@ pub(super) async fn judge_end(world: &World) {
         if first.booking.account == second.booking.account && first.span.end < second.span.start {
             judge_order(world, first, second, &log);
         }
+    }
+    if world.plan.has_tables {
+        tables::judge(world, &all).await;
     }
     judge_origins(world, &log).await;
     judge_retired_rows(world, &log).await;

@@ -53,7 +53,7 @@ impl Refusals {
 pub(super) fn is_refusal(error: &RpcError, method: &str) -> bool {
     let RpcError::Failed { code, message, .. } = error else { return false };
     match code.as_str() {
-        codes::UNKNOWN_METHOD => *message == format!("there is no method '{method}'"),
+        codes::UNKNOWN_METHOD => message.starts_with(&format!("there is no method '{method}'")),
         codes::UNKNOWN_VERSION => {
             message.starts_with("no handler for version ")
                 && message.contains(&format!(" of '{method}',"))

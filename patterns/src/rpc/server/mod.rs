@@ -4,54 +4,36 @@
 
 mod active_calls;
 mod completion;
+mod crowd;
 mod method;
 mod processor;
+mod queues;
 mod reply_publisher;
 mod request_mark;
+mod run;
 mod silent_callers;
+mod start;
 mod stream_sender;
 mod withdraw;
 
-use std::{fmt, future::ready, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use futures_util::{Stream, StreamExt, stream};
-use postrider_core::{
-    Address, Binding, Consumer, ConsumerOptions, Error, ErrorKind, Escaped, Exchange, Overflow,
-    PublisherOptions, QueueKind, Result, Topology, Transport,
-};
+use futures_util::Stream;
+use postrider_core::{Error, ErrorKind, QueueKind, Result};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tokio_util::sync::CancellationToken;
 
 pub use self::completion::Completion;
-use self::{
-    active_calls::ActiveCalls, method::Method, processor::Processor,
-    reply_publisher::ReplyPublisher,
-};
-use super::{
-    Request, bus::Bus, check_limits, control::Instance, owners::Owners, unconfirmed,
-    withdraw::Withdraw,
-};
+use self::method::Method;
+use super::{Request, bus::Bus, check_limits};
 use crate::{
-    background::spawn_until,
-    consumer::{
-        ConsumerPlan, Context, Counters, DeadLetterWriter, FailedRequests, Middleware,
-        MiddlewareStack, RequestQueue, Runner, Running, Settings, request_queue,
-    },
+    consumer::{Context, Middleware, MiddlewareStack, Settings},
     error::HandlerError,
-    idempotency::{
-        DurableIdempotencyStore, IdempotencyStore, InMemoryIdempotencyStore, Reaches, of_tenant,
-    },
-    io::{Need, if_permitted, keep_bound},
-    message::{Naming, Route, RouteKind, check_name_part, dead_letter_topology},
+    idempotency::IdempotencyStore,
+    message::check_name_part,
     middleware::Defaults,
-    store::{Store, Tenant},
+    store::Store,
     version::{Accepts, HandlerTable, Versions},
 };
-
-const CONTROL_PREFETCH: u16 = 1_000;
-
-/// Commands for other entities can pass this many that wait for a busy one. More would leave other instances without work.
-const ENTITY_PREFETCH: u16 = 256;
 
 pub(crate) const MAX_WAITING: u64 = 10_000;
 
@@ -133,9 +115,6 @@ impl RpcServer {
             self.idempotent_method = Some(R::METHOD);
         }
         accepts.entity_type = R::ENTITY_TYPE;
-        if accepts.entity_type.is_some() {
-            self.settings.min_default_prefetch = ENTITY_PREFETCH;
-        }
         self.add(accepts, Method::unary(versions, handler))
     }
 
@@ -208,7 +187,7 @@ impl RpcServer {
     }
 
     /// Keeps the replies to [idempotent](crate::CallOptions::idempotent) requests in a durable store, by default for
-    /// [a week](Self::idempotency_retention). All servers of the service must use the same store. Each [`Tenant`] has its own
+    /// [a week](Self::idempotency_retention). All servers of the service must use the same store. Each [`Tenant`](crate::store::Tenant) has its own
     /// replies. Default: each server keeps them in memory. One with an [idempotent](Request::IDEMPOTENT) method does not start
     /// then, unless you [choose that](Self::idempotent_in_memory).
     ///
@@ -223,7 +202,7 @@ impl RpcServer {
     }
 
     /// Lets a server with [idempotent](Request::IDEMPOTENT) methods start without a store. It keeps their replies in an
-    /// [`InMemoryIdempotencyStore`], so a repeat is handled again by another server, or after a restart.
+    /// [`InMemoryIdempotencyStore`](crate::idempotency::InMemoryIdempotencyStore), so a repeat is handled again by another server, or after a restart.
     pub const fn idempotent_in_memory(mut self) -> Self {
         self.is_memory_chosen = true;
         self
@@ -236,7 +215,7 @@ impl RpcServer {
     }
 
     /// Sets how long replies are kept. Default: 24 hours in memory, and a week in the store of
-    /// [`idempotent_with`](Self::idempotent_with); see [`DurableIdempotencyStore::with_retention`]. A store of
+    /// [`idempotent_with`](Self::idempotent_with); see [`DurableIdempotencyStore::with_retention`](crate::idempotency::DurableIdempotencyStore::with_retention). A store of
     /// [`idempotency_store`](Self::idempotency_store) keeps its own retention.
     pub const fn idempotency_retention(mut self, retention: Duration) -> Self {
         self.retention = Some(retention);
@@ -278,14 +257,14 @@ impl RpcServer {
         self
     }
 
-    /// Sets the maximum number of unacknowledged requests. Default: three times the concurrency, at
-    /// most 1,000. With commands to [entities](Request::ENTITY_TYPE), it is at least 256.
+    /// Sets the maximum number of unacknowledged requests from each of its queues. Default: three times the concurrency, at
+    /// most 1,000, and 10,000 more while commands wait for a busy [entity](Request::ENTITY_TYPE).
     pub fn prefetch(mut self, requests: u16) -> Self {
         self.settings.prefetch = Some(requests);
         self
     }
 
-    /// Sets the maximum length of the service's queue, from 1 to 2^63 - 1. Further calls fail with
+    /// Sets the maximum length of each queue of the service, from 1 to 2^63 - 1. Further calls fail with
     /// [`RpcError::Throttled`](super::RpcError::Throttled). An existing queue keeps its
     /// length, with a warning, until it expires a minute after its last server. Default: 10,000.
     ///
@@ -349,258 +328,6 @@ impl RpcServer {
     /// The name in reports.
     pub(crate) fn name(&self) -> String {
         format!("{} {}", self.bus.map_or("rpc", Bus::name), self.service)
-    }
-
-    fn queue(&self, naming: &Naming) -> String {
-        match self.bus {
-            None => naming.rpc_queue(&self.service),
-            Some(bus) => bus.queue(naming, &self.service),
-        }
-    }
-
-    pub(crate) fn plan(&self, transport: &Arc<dyn Transport>) -> Result<ConsumerPlan> {
-        let defaults = Defaults::of(transport);
-        self.check(&defaults)?;
-        let topology = self.topology(&defaults.naming, ConsumerPlan::ID);
-        let other_keys = || self.idempotency_store.as_ref()?.backing_store();
-        Ok(ConsumerPlan::new(topology, vec![self.queue(&defaults.naming)], self.settings)
-            .handling(self.methods.names().map(|method| self.route(&defaults.naming, method)))
-            .using(self.store.clone().or_else(other_keys))
-            .using(self.middleware.stores(&defaults.middleware)))
-    }
-
-    fn route(&self, naming: &Naming, method: &str) -> Route {
-        match self.bus {
-            None => Route::new(RouteKind::Call, method, &Address::queue(self.queue(naming))),
-            Some(bus) => {
-                let address = Address::exchange(bus.exchange(naming), bus.routing_key(method));
-                Route::new(bus.route_kind(), method, &address)
-            }
-        }
-    }
-
-    pub(crate) fn topology(&self, naming: &Naming, id: &str) -> Topology {
-        self.shared_topology(naming).and(self.instance_topology(naming, id))
-    }
-
-    fn instance_topology(&self, naming: &Naming, id: &str) -> Topology {
-        let instance =
-            self.bus.is_none().then(|| Instance::new(naming, &self.service, id.to_owned()));
-        instance
-            .map_or_else(Topology::new, |it| it.topology(naming, &self.service, self.max_waiting))
-    }
-
-    /// A limit that the program has chosen needs a queue that rejects further requests.
-    const fn shares_broadcast_queue(&self) -> bool {
-        self.max_waiting == MAX_WAITING
-    }
-
-    /// Returns the consumers of control messages and of requests to all servers, if the server may have them. Streamed replies
-    /// cannot do without.
-    async fn open_instance(
-        &self,
-        transport: &Arc<dyn Transport>,
-        naming: &Naming,
-        instance: &mut Instance,
-    ) -> Result<Option<(Consumer, Consumer)>> {
-        if self.bus.is_some() {
-            return Ok(None);
-        }
-        let control = instance.control(naming, &self.service);
-        let control =
-            Defaults::instance_queue(transport, control, &instance.control_queue).addressed();
-        let broadcast = instance.broadcast(naming, &self.service, self.max_waiting);
-        let mut broadcast =
-            Defaults::instance_queue(transport, broadcast, &instance.broadcast_queue);
-        if !self.shares_broadcast_queue() {
-            broadcast = broadcast.within(None);
-        }
-        let options = ConsumerOptions::default().with_prefetch(CONTROL_PREFETCH);
-        let opened = async {
-            Ok((control.open(options).await?, broadcast.open(self.settings.options()).await?))
-        }
-        .await;
-        control.name().clone_into(&mut instance.control_queue);
-        match self.methods.names().any(|name| self.streams(name)) {
-            true => opened.map(Some),
-            false => if_permitted(&**transport, "gathering and cancelling calls", opened),
-        }
-    }
-
-    fn shared_topology(&self, naming: &Naming) -> Topology {
-        let queue = self.queue(naming);
-        let requests = request_queue(queue.clone(), self.queue_kind)
-            .with_max_length(self.max_waiting)
-            .with_overflow(Overflow::RejectPublish);
-        let topology = Topology::new().queue(requests).and(dead_letter_topology(naming, &queue));
-        let Some(bus) = self.bus else { return topology };
-        let exchange = bus.exchange(naming);
-        let topology = topology.exchange(Exchange::topic(exchange.clone()));
-        self.methods.names().fold(topology, |topology, name| {
-            topology.bind(Binding::queue(exchange.clone(), queue.clone(), bus.routing_key(name)))
-        })
-    }
-
-    /// Declares the queues and exchanges of the service, and starts to handle requests.
-    ///
-    /// Cancellation safe: if the future is dropped, declared queues remain until they expire or the
-    /// connection is closed.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::Invalid`] if there are no methods, if a method was added twice, if a middleware
-    ///   was added twice but [must not be](Middleware::resource_id), or if an option is out of range
-    /// - [`ErrorKind::Mismatch`] if another service of the store has a command with the same name, for another type of entity
-    /// - the errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`]
-    pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
-        let defaults = Defaults::of(transport);
-        self.check(&defaults)?;
-        let Defaults { naming, limits, middleware, .. } = &defaults;
-        self.check_store()?;
-        let (durable_keys, failed_requests) =
-            (self.durable_keys(transport), self.failed_requests(transport));
-        self.idempotency_store = match &durable_keys {
-            Some(keys) => Some(Arc::new(keys.clone())),
-            None => self.idempotency_store.map(|store| of_tenant(store, &Tenant::of(transport))),
-        };
-        let idempotency_store =
-            self.idempotency_store.clone().unwrap_or_else(|| self.keys_in_memory());
-        let (queue, store) = (self.queue(naming), idempotency_store.backing_store());
-        let id = transport.env().new_id().to_string();
-        match self.bus {
-            Some(_) => {
-                Need::BUS_HANDLER.check(&**transport)?;
-                Need::bindings("a command or query handler").check(&**transport)?;
-            }
-            None => Need::RPC_SERVER.check(&**transport)?,
-        }
-        let handlers = self.methods.entries().iter().map(|(accepts, _)| accepts).collect();
-        let of_commands = self.store.clone().filter(|_| self.bus == Some(Bus::Commands));
-        let owners = Owners::start(of_commands, &self.service, handlers).await?;
-        let topology = self.shared_topology(naming);
-        let requests = RequestQueue::declare(transport, naming, &topology).await?;
-        let mut instance = Instance::new(naming, &self.service, id);
-        let instance_queues = self.open_instance(transport, naming, &mut instance).await?;
-        let publisher = transport.publisher(PublisherOptions::default()).await?;
-        let unconfirmed = unconfirmed::publisher(&**transport, self.confirms).await?;
-        let counters = Arc::new(Counters::on(&**transport, &queue));
-        let (calls, ended) = (Arc::new(ActiveCalls::default()), CancellationToken::new());
-        let control = ended.clone().drop_guard();
-        if let Some(bus) = self.bus {
-            spawn_until(ended.clone(), Arc::clone(&owners).renew());
-            let watch = defaults.watch(transport, &bus.exchange(naming));
-            keep_bound(transport, watch, topology, defaults.check_interval(), &ended).await;
-        }
-        if self.bus != Some(Bus::Queries) {
-            let keys = (Arc::clone(&idempotency_store), self.idempotency_store.is_some());
-            let method = withdraw::method(&self.service, self.bus, keys, &owners, &self.methods);
-            self = self.add(Accepts::of(Versions::<Withdraw>::of_request()), method);
-        }
-        let broadcast = match instance_queues {
-            Some(queues) => Self::serve_instance(queues, &calls, ended),
-            None => Consumer::new(stream::empty()),
-        };
-        // Last, because clients send requests as soon as the queue has a consumer.
-        let requests = requests.consume(self.settings.options(), &counters).await?;
-        let dead_letters =
-            DeadLetterWriter::new(transport, publisher.clone(), naming, &queue, &counters)
-                .may_drop();
-        let replies = ReplyPublisher {
-            transport: Arc::clone(transport),
-            publisher,
-            unconfirmed,
-            env: transport.env().clone(),
-            bus: self.bus,
-            result_exchange: self
-                .bus
-                .filter(|bus| *bus == Bus::Commands)
-                .map(|bus| bus.exchange(naming)),
-            limits: *limits,
-            expose_details: self.expose_details,
-            counters: Arc::clone(&counters),
-            silent_callers: Arc::default(),
-        };
-        let process = Processor {
-            reaches: Reaches::new(store.clone(), transport.env()),
-            service: self.service,
-            owners,
-            methods: self.methods,
-            replies,
-            idempotency_store,
-            durable_keys,
-            failed_requests,
-            calls,
-            instance,
-            clock_tolerance: self.clock_tolerance,
-            middleware: self.middleware.inside(middleware).on(transport),
-            _control: control,
-        };
-        let mut runner = Runner::new(process, dead_letters, self.settings);
-        runner.stores.extend(store);
-        runner.admit(transport).await?;
-        Ok(runner.run(Consumer::new(stream::select(requests, broadcast)), &queue))
-    }
-
-    fn durable_keys(&self, transport: &Arc<dyn Transport>) -> Option<DurableIdempotencyStore> {
-        let keys = DurableIdempotencyStore::new(self.store.as_ref()?)
-            .with_env(transport.env())
-            .with_tenant(&Tenant::of(transport));
-        Some(match self.retention {
-            Some(retention) => keys.with_retention(retention),
-            None => keys,
-        })
-    }
-
-    fn failed_requests(&self, transport: &Arc<dyn Transport>) -> Arc<FailedRequests> {
-        const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-        let default = if self.store.is_some() { 7 * DAY } else { DAY };
-        let retention = self.retention.map_or(default, |time| time.min(default));
-        let (tenant, env) = (Tenant::of(transport), transport.env().clone());
-        Arc::new(FailedRequests::new(self.store.clone(), tenant, env, retention))
-    }
-
-    /// Not a part of the plan, which needs no store.
-    fn check_store(&self) -> Result<()> {
-        let has_store = self.store.is_some() || self.idempotency_store.is_some();
-        let Some(method) = self.idempotent_method.filter(|_| !has_store && !self.is_memory_chosen)
-        else {
-            return Ok(());
-        };
-        let why = format!(
-            "'{method}' is idempotent, but the server has no store, so another server would handle a repeat again; give the \
-             client a store or set `idempotent_with`, or accept that with `idempotent_in_memory`"
-        );
-        Err(Error::new(ErrorKind::Invalid, "start", why)
-            .with_context("service", self.service.clone()))
-    }
-
-    fn keys_in_memory(&self) -> Arc<dyn IdempotencyStore> {
-        let keys = InMemoryIdempotencyStore::default();
-        Arc::new(match self.retention {
-            Some(retention) => keys.with_retention(retention),
-            None => keys,
-        })
-    }
-
-    /// Starts to receive cancellations until `ended`. Returns the requests to all servers.
-    fn serve_instance(
-        (control, broadcast): (Consumer, Consumer),
-        calls: &Arc<ActiveCalls>,
-        ended: CancellationToken,
-    ) -> Consumer {
-        let receive_control = active_calls::receive_control(control, Arc::clone(calls));
-        spawn_until(ended, receive_control);
-        // The server continues without requests to all servers.
-        Consumer::new(broadcast.take_while(|delivery| {
-            if let Err(error) = delivery {
-                tracing::error!(
-                    error = %Escaped(&error),
-                    "server no longer receives requests to all servers"
-                );
-            }
-            ready(delivery.is_ok())
-        }))
     }
 
     fn check(&self, defaults: &Defaults) -> Result<()> {

@@ -7,7 +7,7 @@ use crate::{
     idempotency::{IdempotencyStore, StepHandler, Withdrawal, withdraw},
     rpc::{
         bus::Bus,
-        owners::Owners,
+        owners::{Owners, check_entity_type},
         repeats::first_key,
         withdraw::{Withdraw, WithdrawReply, command_key, request_key},
     },
@@ -36,15 +36,17 @@ pub(super) fn method(
         let (accepts, _) = methods.named(name).next()?;
         let handlers: Vec<_> =
             methods.named(name).map(|(it, _)| step_handler(service, bus, it)).collect();
-        Some((name.to_owned(), (accepts.first_name().to_owned(), handlers)))
+        Some((name.to_owned(), (accepts.first_name().to_owned(), handlers, accepts.entity_type)))
     };
     let known: HashMap<_, _> = methods.names().filter_map(describe).collect();
     Method::unary(Versions::of_request(), move |request: Withdraw, context: Context| {
         let known = known.get(&request.method);
-        let method = known.map_or(&request.method, |(first_name, _)| first_name).clone();
-        let handlers = known.map(|(_, handlers)| handlers.clone()).unwrap_or_default();
+        let method = known.map_or(&request.method, |(first_name, ..)| first_name).clone();
+        let handlers = known.map(|(_, handlers, _)| handlers.clone()).unwrap_or_default();
+        let entity_type = known.and_then(|(.., entity_type)| *entity_type);
         let (store, owners) = (Arc::clone(&store), Arc::clone(&owners));
         async move {
+            check_entity_type(context.message(), &request.method, entity_type)?;
             let service = owners.first_service(&method).await?;
             let key = match bus {
                 None => request_key(service, &method, &request.caller, &request.key),

@@ -179,7 +179,7 @@ impl SagaClient {
             .await
     }
 
-    /// Fails if a step has ended by itself, just before its answer was stored.
+    /// Fails if the step has finished just before the operator's answer was stored.
     async fn confirm_answer(
         &self,
         saga_id: &str,

@@ -260,6 +260,8 @@ pub struct Call {
     pub(crate) former_names: &'static [&'static str],
     /// Set for a signal.
     pub(crate) addressee: Option<Box<Addressee>>,
+    /// Set for a command to an entity. A replay does not compare it, because a release may add it.
+    pub(crate) entity_type: Option<Box<str>>,
 }
 
 /// Precedes the version in a stored method.
@@ -274,6 +276,8 @@ struct StoredCall<T, P> {
     /// Set if the call stands for a signal to this saga.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     saga: Option<Box<Addressee>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    entity_type: Option<Box<str>>,
 }
 
 impl Serialize for Call {
@@ -281,17 +285,19 @@ impl Serialize for Call {
         let Self { service, method, params, .. } = self;
         let marked = self.version.map(|version| format!("{method}{VERSION_MARK}{version}"));
         let (method, saga) = (marked.as_ref().unwrap_or(method), self.addressee.clone());
-        StoredCall { service, method, params, saga }.serialize(to)
+        StoredCall { service, method, params, saga, entity_type: self.entity_type.clone() }
+            .serialize(to)
     }
 }
 
 impl From<StoredCall<String, Value>> for Call {
-    fn from(StoredCall { service, method, params, saga }: StoredCall<String, Value>) -> Self {
+    fn from(stored: StoredCall<String, Value>) -> Self {
+        let StoredCall { service, method, params, saga, entity_type } = stored;
         let marked = method.rsplit_once(VERSION_MARK);
         let marked =
             marked.and_then(|(name, version)| Some((name.to_owned(), Some(version.parse().ok()?))));
         let (method, version) = marked.unwrap_or((method, None));
-        Self { service, method, params, version, former_names: &[], addressee: saga }
+        Self { service, method, params, version, former_names: &[], addressee: saga, entity_type }
     }
 }
 
@@ -309,23 +315,29 @@ pub(crate) struct Method<'a> {
     name: &'a str,
     version: Option<u32>,
     former_names: &'static [&'static str],
+    entity_type: Option<&'static str>,
 }
 
 impl<'a> Method<'a> {
     pub(crate) fn of<R: Request>() -> Self {
         let version = Some(R::PARAMS_VERSION).filter(|version| *version != 1);
-        Self { name: R::METHOD, version, former_names: R::FORMER_NAMES }
+        Self {
+            name: R::METHOD,
+            version,
+            former_names: R::FORMER_NAMES,
+            entity_type: R::ENTITY_TYPE,
+        }
     }
 
     pub(crate) const fn named(name: &'a str) -> Self {
-        Self { name, version: None, former_names: &[] }
+        Self { name, version: None, former_names: &[], entity_type: None }
     }
 }
 
 impl Call {
     pub(crate) fn new(
         service: &str,
-        Method { name: method, version, former_names }: Method<'_>,
+        Method { name: method, version, former_names, entity_type }: Method<'_>,
         params: &impl Serialize,
     ) -> Result<Encoded<Self>, HandlerError> {
         let Encoded { value: params, is_lossy } = Encoded::new(params).map_err(|error| {
@@ -338,6 +350,7 @@ impl Call {
             version,
             former_names,
             addressee: None,
+            entity_type: entity_type.filter(|_| service == COMMANDS).map(Box::from),
         };
         Ok(Encoded { value, is_lossy })
     }

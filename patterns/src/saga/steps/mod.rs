@@ -165,6 +165,7 @@ impl StepSaga {
                 version: None,
                 former_names: &[],
                 addressee: None,
+                entity_type: None,
             }
         };
         self.steps.into_iter().flat_map(move |step| {

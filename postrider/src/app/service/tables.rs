@@ -219,7 +219,7 @@ where
 {
     let entities = post.entities::<A>()?;
     let mut transaction = begin(pool).await?;
-    // It may have waited for a connection, and must not keep that from commands whose callers still wait.
+    // A command past its deadline returns the connection at once, because other commands wait for it.
     if post.cause.as_ref().is_some_and(|context| context.remaining() == Some(Duration::ZERO)) {
         let why = "the command was not handled, because it was still waiting for a transaction";
         return Err(HandlerError::new(ErrorClass::DeadlineExceeded, why));

@@ -153,7 +153,7 @@ async fn a_busy_entity_does_not_delay_others() {
         timeout(SECOND / 10, post.send("idle", &Book(1))).await
     };
     tokio::select! {
-        _ = try_join_all((0..100).map(|_| post.send("busy", &Book(1)))) => panic!("the entity is not busy"),
+        _ = try_join_all((0..500).map(|_| post.send("busy", &Book(1)))) => panic!("the entity is not busy"),
         sent = other => assert_eq!(sent.unwrap().unwrap(), 1),
     }
 }

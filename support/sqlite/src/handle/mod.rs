@@ -60,7 +60,7 @@ impl Handle {
     /// Opens or creates a database.
     pub fn open(path: &Path) -> Result<Self> {
         let failed = |error| explain_opening(path, &error);
-        OpenFile::prepare(path).map_err(failed)?;
+        OpenFile::prepare(path)?;
         let connection = connection::open(path)?;
         // The first read creates the log.
         let has_other_tables =

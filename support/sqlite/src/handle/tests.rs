@@ -112,7 +112,10 @@ mod lost_files {
         }
         assert_eq!(Handle::open(&path).unwrap_err().kind(), ErrorKind::Closed);
         handle.check().unwrap_err();
-        assert_eq!(rows_in_file_alone(&path), 1);
+        assert_eq!(rows_in_file_alone(&beside(&path, "-rescued")), 1);
+        drop(handle);
+        let refusal = Handle::open(&path).unwrap_err();
+        assert!(refusal.message().contains("shop.db-rescued"), "{refusal}");
     }
 
     /// The log has a row before and a row after the snapshot of the returned reader. They are in different tables.
@@ -126,7 +129,12 @@ mod lost_files {
         reader
     }
 
+    /// Follows the advice of the error.
     fn assert_is_saved(path: &Path) {
+        for suffix in ["-wal", "-shm"] {
+            let _may_be_missing = fs::remove_file(beside(path, suffix));
+        }
+        fs::rename(beside(path, "-rescued"), path).unwrap();
         let sql =
             "select (select count(*) from postrider_rows), (select count(*) from postrider_later),
             (select integrity_check from pragma_integrity_check)";
@@ -153,29 +161,38 @@ mod lost_files {
             event(&path, &handle);
             handle.check().unwrap_err();
             drop(handle);
-            fs::copy(&path, folder.path().join("alone.db")).unwrap();
-            assert_is_saved(&folder.path().join("alone.db"));
-            assert_is_saved(&path);
             drop(reader);
             assert_is_saved(&path);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
-            assert_eq!(fs::read_dir(&folder).unwrap().count(), 2);
+            assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
         }
     }
 
     #[test]
-    fn without_space_for_a_copy_nothing_changes_until_the_reader_ends() {
+    fn a_connection_that_reads_only_after_the_rescue_cannot_damage_the_copy() {
         let (_folder, path, mut handle) = database();
-        let reader = log_with_reader(&path, &mut handle);
+        drop(log_with_reader(&path, &mut handle));
+        let idle = Connection::open(&path).unwrap();
+        idle.execute_batch("pragma foreign_keys = on").unwrap();
+        fs::remove_file(beside(&path, "-wal")).unwrap();
+        drop(handle);
+        let _may_fail = idle.execute_batch(&format!("{INSERT}; pragma wal_checkpoint(truncate)"));
+        drop(idle);
+        assert_is_saved(&path);
+    }
+
+    #[test]
+    fn a_failed_rescue_changes_nothing_and_is_repeated() {
+        let (_folder, path, mut handle) = database();
+        drop(log_with_reader(&path, &mut handle));
         // It takes the place of the copy's folder.
         fs::write(beside(&path, "-rescue.tmp"), "").unwrap();
         let before = fs::read(&path).unwrap();
         fs::remove_file(beside(&path, "-wal")).unwrap();
         handle.check().unwrap_err();
         assert!(fs::read(&path).unwrap().eq(&before), "the file has changed");
-        reader.execute_batch("commit").unwrap();
+        fs::remove_file(beside(&path, "-rescue.tmp")).unwrap();
         drop(handle);
-        drop(reader);
         assert_is_saved(&path);
     }
 
@@ -189,7 +206,7 @@ mod lost_files {
         fs::remove_file(beside(&path, "-wal")).unwrap();
         handle.check().unwrap_err();
         assert!(user.execute(INSERT, []).is_err_and(|error| is_locked(&error)));
-        assert_eq!(rows_in_file_alone(&path), 2);
+        assert_eq!(rows_in_file_alone(&beside(&path, "-rescued")), 2);
     }
 
     #[test]

@@ -91,7 +91,8 @@ impl Attempts {
         step: FailedStep,
         earlier: EarlierRuns,
     ) -> Result<Aftermath, Failure> {
-        let options = self.options().with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
+        let options =
+            self.options(call).with_timeout(self.policy.timeout.max(MIN_WITHDRAW_TIMEOUT));
         let client = self.client()?;
         let withdrawn = match call.as_command() {
             None => {

@@ -257,8 +257,13 @@ impl Attempts {
         }
     }
 
-    pub(super) fn options(&self) -> CallOptions {
-        CallOptions::default().idempotent(true).with_timeout(self.policy.timeout)
+    /// The entity type keeps a command, and its withdrawal, from the handler of another type of entity.
+    pub(super) fn options(&self, call: &Call) -> CallOptions {
+        let mut options = CallOptions::default().idempotent(true).with_timeout(self.policy.timeout);
+        if let Some(entity_type) = &call.entity_type {
+            options.headers.set(headers::ENTITY_TYPE, entity_type.to_string());
+        }
+        options
     }
 
     /// `undone` is what the step of an undo has left.
@@ -268,7 +273,7 @@ impl Attempts {
         undone: Aftermath,
     ) -> Result<R, Failure> {
         self.client()?;
-        let mut options = (self.options().with_idempotency_key(self.policy.key.clone()))
+        let mut options = (self.options(call).with_idempotency_key(self.policy.key.clone()))
             .with_version(call.version.unwrap_or(1))
             .with_header(headers::SAGA_ID, self.saga.clone())
             .with_header(headers::CONVERSATION_ID, self.conversation_id.clone());
