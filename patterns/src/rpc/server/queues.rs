@@ -15,13 +15,12 @@ use crate::{
 impl RpcServer {
     /// Returns the queues that it shares with other servers, each with the names of its methods.
     pub(super) fn queues(&self, naming: &Naming) -> BTreeMap<String, Vec<&str>> {
+        let Some(bus) = self.bus else {
+            return [(naming.rpc_queue(&self.service), self.methods.names().collect())].into();
+        };
         let mut queues = BTreeMap::<_, Vec<_>>::new();
         for method in self.methods.names() {
-            let queue = match self.bus {
-                None => naming.rpc_queue(&self.service),
-                Some(bus) => bus.queue(naming, &self.service, method),
-            };
-            queues.entry(queue).or_default().push(method);
+            queues.entry(bus.queue(naming, &self.service, method)).or_default().push(method);
         }
         queues
     }
