@@ -18,7 +18,7 @@ impl SqliteStore {
     /// Applies changes as a part of an open transaction of sqlx. Requires the feature `sqlx09`.
     ///
     /// It takes the write lock of the file, which all other writers need, so commit soon. After an error or a dropped future,
-    /// none of the changes is applied. If the pragma `secure_delete` of the connection is off, it becomes `fast`.
+    /// none of the changes is applied. It turns on the pragma `secure_delete` of the connection.
     ///
     /// # Errors
     ///
@@ -47,7 +47,7 @@ impl SqliteStore {
             &[],
         )
         .await;
-        let sql = "select file, secure_delete from pragma_database_list, pragma_secure_delete where name = 'main'";
+        let sql = "select file, secure_delete = 1 from pragma_database_list, pragma_secure_delete where name = 'main'";
         let (file, overwrites): (String, bool) =
             sqlx::query_as(sql).fetch_one(&mut *savepoint).await.map_err(explain)?;
         let own = self.file.path();
@@ -66,7 +66,7 @@ impl SqliteStore {
         locked?;
         if !overwrites {
             // Otherwise SQLite leaves copies of the rows that it moves, such as keys, where no erasure finds them.
-            let pragma = sqlx::query("pragma secure_delete = fast");
+            let pragma = sqlx::query("pragma secure_delete = on");
             pragma.execute(&mut *savepoint).await.map_err(explain)?;
         }
         changes::write(&mut *savepoint, changes, self.env.timestamp()).await?;

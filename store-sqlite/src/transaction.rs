@@ -6,7 +6,7 @@ use postrider_core::{Env, Error, ErrorKind, Result};
 use postrider_patterns::store::{
     Changes, EventRecord, Item, LEASE_RECOVERY, Lane, StoredEvent, Tenant, Topics,
 };
-use postrider_sqlite::{Handle, connection, explain, is_disk_full};
+use postrider_sqlite::{Handle, explain, is_disk_full};
 use rusqlite::{
     Connection, ErrorCode, OptionalExtension, Params, Row, params, params_from_iter,
     types::{ToSqlOutput, ValueRef},
@@ -74,18 +74,9 @@ impl<'a> Transaction<'a> {
     }
 
     pub(crate) fn apply_checked(&self, changes: &Changes) -> Result<()> {
-        if changes.erased_streams.is_empty() {
-            return self.write_changes(changes);
+        if !changes.erased_streams.is_empty() {
+            self.erases.set(true);
         }
-        self.erases.set(true);
-        // For all changes, because they also delete the snapshots and views of these streams.
-        connection::overwrite_free_pages(self, true).map_err(|error| self.explain(&error))?;
-        let written = self.write_changes(changes);
-        let restored = connection::overwrite_free_pages(self, false);
-        written.and(restored.map_err(|error| self.explain(&error)))
-    }
-
-    fn write_changes(&self, changes: &Changes) -> Result<()> {
         let now = self.env.timestamp();
         at_once(changes::write(&mut &*self, changes, now))?;
         self.topics.set(self.topics() | Topics::of(changes, now));

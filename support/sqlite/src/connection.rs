@@ -47,11 +47,11 @@ pub fn prepare_for_writing(connection: &Connection) -> Result<()> {
         &format!("pragma journal_size_limit = {}", log::MAX_BYTES),
     ];
     let applied = settings.into_iter().try_for_each(|sql| set(connection, sql));
-    applied.and(overwrite_free_pages(connection, false)).map_err(|error| explain("open", &error))
+    applied.and(overwrite_free_pages(connection, true)).map_err(|error| explain("open", &error))
 }
 
-/// Deleted data is always overwritten within pages that stay in use. That costs no writes, and leaves no copies of rows
-/// that SQLite has moved. Overwriting free pages does cost writes.
+/// Free pages would keep copies of messages and rows that no erasure finds. Overwriting them needs space in the log, which a full
+/// disk lacks. Deleted data within other pages is always overwritten.
 pub fn overwrite_free_pages(connection: &Connection, is_on: bool) -> rusqlite::Result<()> {
     set(connection, if is_on { "pragma secure_delete = on" } else { "pragma secure_delete = fast" })
 }

@@ -35,6 +35,7 @@ impl Engine {
                 let was_spent = self.reserve.is_spent();
                 self.reserve.spend();
                 self.file.checkpoint();
+                self.file.set_full(true);
                 self.mailbox.set_status(|it| {
                     it.is_full = true;
                     it.fault = is_long.then_some(Fault::NoSpace);

@@ -131,6 +131,13 @@ impl File {
         value("pragma freelist_count") * value("pragma page_size")
     }
 
+    /// On a full disk, deleting a large message must not need as much space again.
+    pub(super) fn set_full(&self, is_full: bool) {
+        if let Err(error) = connection::overwrite_free_pages(&self.connection, !is_full) {
+            tracing::debug!(error = %Escaped(&error), "setting for free pages not changed");
+        }
+    }
+
     /// Moves the log into the file, so that the log need not grow.
     pub(super) fn checkpoint(&self) {
         if let Err(error) = connection::set(&self.connection, "pragma wal_checkpoint(passive)") {

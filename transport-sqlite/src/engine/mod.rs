@@ -287,6 +287,7 @@ impl Engine {
         self.file.keep_up()?;
         self.reserve.fill();
         let is_full = self.reserve.is_spent();
+        self.file.set_full(is_full);
         self.mailbox.set_status(|it| it.is_full = is_full);
         let sessions = self.file.transaction(Access::Read, sessions::all)?;
         // Its own session is among them, in case its file was deleted.

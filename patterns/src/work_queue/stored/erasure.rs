@@ -27,7 +27,7 @@ use crate::{
     store::{
         BATCH, Changes, Duty, Expected, IndexKey, Item, ItemChange, ItemQuery, Lane, Next, Range,
         Scan, Store, Tenant, change_all, decode, encode,
-        kinds::{ERASED_LETTERS, LINE_HEAD, LINED_COMMAND, TASK, TASK_QUEUE},
+        kinds::{ERASED_LETTERS, ERASURE, LINE_HEAD, LINED_COMMAND, TASK, TASK_QUEUE},
     },
 };
 
@@ -229,5 +229,9 @@ pub(super) async fn discard_letters(
         }
     }
     let done = due.iter().map(|item| ItemChange::delete(ERASED_LETTERS, &*item.key));
-    duty.store().commit(done.fold(Changes::new(), Changes::item)).await.map(|()| Next::Now)
+    // No stream has this name. SQLite then empties its log, which has the letters too.
+    duty.store()
+        .commit(done.fold(Changes::new().erase_stream(ERASURE), Changes::item))
+        .await
+        .map(|()| Next::Now)
 }
