@@ -29,7 +29,11 @@ async fn write(post: Postrider, State(url): State<String>, (): ()) -> Result<(),
                 .await?;
         }
         tx.batch_execute("update orders set id = id + 1").await?;
-        post.in_transaction(tx).commit_reply(()).await
+        post.in_transaction(tx).commit_reply(()).await?;
+        // A pool can leave a dropped transaction open.
+        let limit = "select where current_setting('idle_in_transaction_session_timeout') = '15s'";
+        assert_eq!(sql_query(limit).execute(tx).await?, 1);
+        Ok(())
     });
     writing.await
 }

@@ -448,8 +448,10 @@ declare
 begin
     -- The connection is the user's, so the format comes with the changes.
     perform set_config('postrider.store_format', coalesce(changes->>'format', ''), true);
-    -- Some pools leave a dropped transaction open, and it would keep the lock of all events.
-    if (changes @? '$.events[*]' or changes @? '$.expected_streams[*]' or changes @? '$.erased_streams[*]')
+    -- Some pools leave a dropped transaction open, and it would keep the lock of all events, or that of a handler's reply.
+    if (changes @? '$.events[*]' or changes @? '$.expected_streams[*]' or changes @? '$.erased_streams[*]'
+        or changes @? '$.items[*] ? (@.kind == "postrider.step_result"
+            || (@.kind == "idempotency_key" || @.kind == "postrider.task") && @.expected.type() == "number")')
         and current_setting('idle_in_transaction_session_timeout') = '0'
     then
         perform set_config('idle_in_transaction_session_timeout', '15s', true);

@@ -145,8 +145,8 @@ impl Postrider {
     /// The transaction must be on the database of the store. A running [service](Self::service) with that store sends the
     /// messages within half a second after the commit.
     ///
-    /// After it has applied the events of an entity, PostgreSQL ends a transaction that sends no statement for 15 seconds, unless it
-    /// has its own `idle_in_transaction_session_timeout`. All other writers of events wait for it.
+    /// After it has applied events or a reply, PostgreSQL ends a transaction that sends no statement for 15 seconds, unless it has its
+    /// own `idle_in_transaction_session_timeout`. Some pools leave a dropped transaction open, and other work would wait for its locks.
     pub fn in_transaction<'a>(
         &'a self,
         transaction: &'a mut impl OpenTransaction,
