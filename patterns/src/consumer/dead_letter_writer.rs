@@ -206,8 +206,8 @@ impl DeadLetterWriter {
         info: &DeliveryInfo,
         error: &HandlerError,
     ) -> Result<()> {
-        self.counters.last_failure.set(self.env().timestamp(), error);
-        self.counters.last_dead_letter.set(self.env().timestamp(), error);
+        self.counters.last_failure.set_for(&letter.message, self.env().timestamp(), error);
+        self.counters.last_dead_letter.set_for(&letter.message, self.env().timestamp(), error);
         self.counters.ledger.failed(&letter, info, error, false);
         let (mut backoff, mut pause) = (Backoff::new(MIN_BACKOFF, MAX_BACKOFF), None);
         let mut was_refused = false;

@@ -150,7 +150,7 @@ impl HandlerRunner {
             return Disposition::DeadLetter(error);
         }
         if let Some((last_failure, ledger)) = self.failures.get() {
-            last_failure.set(self.env.timestamp(), &error);
+            last_failure.set_for(&received.envelope.message, self.env.timestamp(), &error);
             ledger.failed(received.envelope, info, &error, true);
         }
         if error.is_outage() {

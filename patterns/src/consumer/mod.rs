@@ -81,6 +81,7 @@ mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod disposition;
+mod entity_type;
 mod flush;
 mod handler_pool;
 mod handler_runner;
@@ -125,6 +126,7 @@ pub(crate) use self::{
     disposition::{
         Disposition, MAX_HOLD, MAX_OUTAGE_DELAY, MAX_PASS_DELAY, MAX_TOTAL_DELAY, outage_delay,
     },
+    entity_type::check_entity_type,
     flush::Flush,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
     inlet::Inlet,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
-use postrider_core::{Error, ErrorKind, HeaderValue, Message, Result};
+use postrider_core::{Error, ErrorKind, Result};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::OnceCell,
@@ -19,8 +19,6 @@ use tokio::{
 
 use crate::{
     background::repeat_on_conflict,
-    error::{HandlerError, codes},
-    message::headers,
     store::{
         Changes, Expected, ItemChange, ItemQuery, Store, decode, encode, kinds::COMMAND_OWNER,
     },
@@ -149,27 +147,6 @@ impl Owner {
         );
         Err(Error::new(ErrorKind::Mismatch, "start", why).with_outage_mark(false))
     }
-}
-
-/// Refuses a message about a command for another type of entity than `own`. Its client repeats it, so that it can reach another service.
-pub(super) fn check_entity_type(
-    message: &Message,
-    command_type: &str,
-    own: Option<&str>,
-) -> Result<(), HandlerError> {
-    let sent_to = message.headers.get(headers::ENTITY_TYPE).and_then(HeaderValue::as_text);
-    let Some((sent_to, own)) = sent_to.zip(own).filter(|(sent_to, own)| sent_to != own) else {
-        return Ok(());
-    };
-    tracing::warn!(
-        command_type,
-        "command for another type of entity refused; rename one of the commands"
-    );
-    let method = message.message_type.as_deref().unwrap_or(command_type);
-    let why = format!(
-        "there is no method '{method}' for the entity type '{sent_to}', because this service has '{command_type}' for '{own}'"
-    );
-    Err(HandlerError::unsupported(why).with_code(codes::UNKNOWN_METHOD))
 }
 
 /// Returns the current and the first names of the commands to a type of entity.

@@ -26,7 +26,7 @@ use crate::{
     codec::{Body, Codec, Limits, decoder_advice},
     consumer::{
         Context, Counters, Disposition, HandlerRunner, MAX_HOLD, MiddlewareStack, Received,
-        catch_panic,
+        catch_panic, check_entity_type,
     },
     decoder::{Decoding, Foreign},
     error::{HandlerError, codes},
@@ -206,6 +206,8 @@ impl TaskProcessor {
         let params = Params { codec, version, decoded, limits: self.limits };
         let (accepts, handler) =
             self.handler(Labelled { name, version, data: params.data(message) })?;
+        // Before its record is read, which may be in the store of the other service.
+        check_entity_type(message, name, accepts.entity_type).map_err(Disposition::NoHandler)?;
         let first_name = accepts.first_name();
         let is_step = message.message_id.as_deref().is_some_and(step_task::is_step);
         let step = is_step.then(|| {

@@ -146,6 +146,15 @@ impl Worker {
         self
     }
 
+    /// For the crate `postrider`: declares the type of entity of the kept command `T`.
+    #[doc(hidden)]
+    pub fn for_entity<T: Task>(mut self, entity_type: Option<&'static str>) -> Self {
+        if let Some(accepts) = self.handlers.accepts_mut(T::TYPE, T::PARAMS_VERSION) {
+            accepts.entity_type = entity_type;
+        }
+        self
+    }
+
     /// Sets the decoder for tasks in the format of another system, such as [`Celery`](crate::decoder::Celery). Default:
     /// none.
     pub fn decoder(mut self, decoder: impl Decoder) -> Self {

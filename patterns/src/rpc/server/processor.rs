@@ -16,7 +16,7 @@ use crate::{
     codec::{Body, Codec, CodecError},
     consumer::{
         Context, Count, Disposition, FailedRequests, Format, KeySource, MiddlewareStack, Process,
-        Received,
+        Received, check_entity_type,
     },
     error::{ErrorClass, HandlerError, codes},
     idempotency::{Claim, DurableIdempotencyStore, IdempotencyKey, IdempotencyStore, Reaches},
@@ -25,7 +25,7 @@ use crate::{
     rpc::{
         Bus,
         control::{self, Instance},
-        owners::{Owners, check_entity_type},
+        owners::Owners,
         repeats::first_key,
         wire::RequestHead,
         withdraw::{command_key, request_key},
@@ -228,7 +228,7 @@ impl Processor {
 
     /// Replies with an error if there is a reply address, and dead-letters the request.
     async fn reject_undecodable(&self, request: &Message, error: HandlerError) -> Disposition {
-        let Some(reply) = self.replies.encode(Codec::Json, Err(&error)) else {
+        let Some(reply) = self.replies.encode(Codec::Json, request, Err(&error)) else {
             return Disposition::DeadLetter(error);
         };
         match self.replies.publish(Codec::Json, request, reply).await {
@@ -245,7 +245,7 @@ impl Processor {
         if let Err(error) = outcome {
             record_error(&Span::current(), error.class().as_str());
         }
-        match self.replies.encode(request.format.codec, outcome) {
+        match self.replies.encode(request.format.codec, request.message, outcome) {
             Some(reply) => self.publish(request, reply).await,
             None => Disposition::Ack,
         }

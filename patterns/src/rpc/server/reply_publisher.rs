@@ -45,17 +45,23 @@ impl ReplyPublisher {
     pub(super) fn encode(
         &self,
         codec: Codec,
+        request: &Message,
         outcome: Result<&Body, &HandlerError>,
     ) -> Option<Message> {
         match outcome {
             Ok(body) => Some(body.clone().into_message()),
-            Err(error) => {
-                Some(self.encode_error(codec, error)?.with_content_type(codec.content_type()))
-            }
+            Err(error) => Some(
+                self.encode_error(codec, request, error)?.with_content_type(codec.content_type()),
+            ),
         }
     }
 
-    fn encode_error(&self, codec: Codec, error: &HandlerError) -> Option<Message> {
+    fn encode_error(
+        &self,
+        codec: Codec,
+        request: &Message,
+        error: &HandlerError,
+    ) -> Option<Message> {
         if error.is_internal() {
             tracing::error!(error = %Escaped(&error), "request failed");
         }
@@ -66,7 +72,7 @@ impl ReplyPublisher {
         let time = self.env.timestamp();
         // A rejection is a regular answer.
         if error.class() != ErrorClass::Rejected {
-            self.counters.last_failure.set(time, error);
+            self.counters.last_failure.set_for(request, time, error);
         }
         match self.format(codec).encode_error(error.code(), &message, time) {
             Ok(body) => {
@@ -98,7 +104,7 @@ impl ReplyPublisher {
         let mut published = self.try_publish(request, reply).await;
         if let Err(refused) = &published
             && let Some(error) = unsendable(refused)
-            && let Some(mut error_reply) = self.encode(codec, Err(&error))
+            && let Some(mut error_reply) = self.encode(codec, request, Err(&error))
         {
             if let Some(instance) = instance {
                 error_reply.headers.set(headers::INSTANCE, instance);

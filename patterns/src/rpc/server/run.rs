@@ -287,7 +287,7 @@ impl Run<'_> {
     }
 
     fn encode(&self, outcome: Result<&Body, &HandlerError>) -> Option<Message> {
-        self.server.replies.encode(self.request.format.codec, outcome)
+        self.server.replies.encode(self.request.format.codec, self.request.message, outcome)
     }
 
     async fn publish(&self, reply: Option<Message>) -> Disposition {

@@ -70,8 +70,8 @@ impl RpcServer {
         let handlers = self.methods.entries().iter().map(|(accepts, _)| accepts).collect();
         let of_commands = self.store.clone().filter(|_| self.bus == Some(Bus::Commands));
         let owners = Owners::start(of_commands, &self.service, handlers).await?;
-        let (names, crowds) =
-            (Vec::from_iter(self.queues(naming).into_keys()), self.crowds(naming));
+        let names: Vec<_> = self.queues(naming).into_keys().collect();
+        let crowds = self.crowds(naming);
         let topologies = self.shared_topologies(naming);
         // Together, because each waits for a node that is down.
         let queues = topologies.iter().map(|it| RequestQueue::declare(transport, naming, it));

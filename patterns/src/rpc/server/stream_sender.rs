@@ -66,9 +66,10 @@ impl StreamSender<'_> {
                 let end = self.empty_frame().map(|end| end.with_header(headers::STREAM_END, true));
                 (end, StreamOutcome::Finished)
             }
-            Err(Interruption::Failed(error)) => {
-                (self.replies.encode(self.codec, Err(&error)), StreamOutcome::Failed(error))
-            }
+            Err(Interruption::Failed(error)) => (
+                self.replies.encode(self.codec, self.request, Err(&error)),
+                StreamOutcome::Failed(error),
+            ),
             Err(Interruption::Cancelled) => return StreamOutcome::Cancelled,
             Err(Interruption::CallerGone) => return StreamOutcome::Finished,
         };
@@ -142,7 +143,7 @@ impl StreamSender<'_> {
     /// Returns a frame without an item, which callers without support for streams can decode.
     fn empty_frame(&self) -> Option<Message> {
         let body = wire::encode_success(self.codec, self.replies.limits, &()).ok()?;
-        self.replies.encode(self.codec, Ok(&body))
+        self.replies.encode(self.codec, self.request, Ok(&body))
     }
 
     async fn send_frame(

@@ -2,12 +2,12 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use super::method::Method;
 use crate::{
-    consumer::Context,
+    consumer::{Context, check_entity_type},
     error::{EarlierRuns, ErrorClass, HandlerError},
     idempotency::{IdempotencyStore, StepHandler, Withdrawal, withdraw},
     rpc::{
         bus::Bus,
-        owners::{Owners, check_entity_type},
+        owners::Owners,
         repeats::first_key,
         withdraw::{Withdraw, WithdrawReply, command_key, request_key},
     },

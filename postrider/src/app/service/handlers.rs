@@ -188,7 +188,8 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
             move |command, context| for_calls.call(command, context).map_ok(Reply::into_reply);
         let reach = H::Arguments::TAKES.reach::<H>();
         self.worker(H::Message::QUEUE, |worker| {
-            TaskOutput::add(worker, task).reach::<H::Message>(reach)
+            let worker = TaskOutput::add(worker, task).reach::<H::Message>(reach);
+            worker.for_entity::<H::Message>(H::Message::ENTITY_TYPE)
         })
         .command_server(|server| server.method(call).reach::<H::Message>(reach))
     }

@@ -18,7 +18,7 @@ impl Aggregate for Card {
 }
 
 #[derive(Serialize, Deserialize, Command)]
-#[command("book", entity = "card", reply = i64)]
+#[command("book", entity = "card", reply = i64, kept)]
 struct BookOnCard(i64);
 
 fn book_on_card(card: &mut Entity<Card>, command: &BookOnCard) -> anyhow::Result<i64> {
@@ -66,7 +66,10 @@ async fn a_command_without_its_type_of_entity_fails_with_that_cause() -> anyhow:
     let post = connect();
     let _bank = post.service("bank").decide(book).start().await?;
     let error = post.send("7", &BookOnCard(5)).await.unwrap_err();
-    assert!(error.to_string().contains("for the entity type 'card'"), "{error}");
+    let kept = post.result(&post.send_kept("7", &BookOnCard(5)).await?).await.unwrap_err();
+    for error in [error.to_string(), kept.to_string()] {
+        assert!(error.contains("for the entity type 'card'"), "{error}");
+    }
     Ok(())
 }
 
@@ -93,6 +96,10 @@ async fn a_command_runs_only_on_its_own_type_of_entity() -> anyhow::Result<()> {
     let _cards = other.service("cards").decide(book_on_card).start().await?;
     assert_eq!((post.send("7", &Book(5)).await?, post.send("8", &BookOnCard(5)).await?), (5, -1));
 
+    for _ in 0..4 {
+        assert_eq!(other.result(&other.send_kept("9", &BookOnCard(5)).await?).await?, -1);
+        assert!(post.result(&post.send_kept("9", &Book(5)).await?).await? > 0);
+    }
     let _shop = post.service("shop").saga_fn(charge).start().await?;
     post.saga("1").run(&Charge).await?;
     sleep(SECOND).await;
