@@ -4,6 +4,7 @@ mod advice;
 mod applied;
 mod backlog;
 mod bank;
+mod booking;
 mod coverage;
 mod duties;
 mod entities;

@@ -3,7 +3,7 @@
 use std::{path::Path, process::Command};
 
 use postrider::{
-    Aggregate, Entity, Recorded, ViewRow,
+    Aggregate, Entity, Recorded, Unique, ViewRow,
     prelude::*,
     sealed::{Keys, Sealed},
 };
@@ -40,11 +40,15 @@ impl ViewRow for User {
 #[command("name", entity = "user", reply = String, kept)]
 struct Name(String);
 
+/// With this name, the search finds a reservation that remains.
+const NICKNAME: Unique<User, String> = Unique::new(NAME);
+
 fn name(user: &mut Entity<User>, Name(name): &Name) -> Result<String, HandlerError> {
     if name.ends_with('?') {
-        return Err(HandlerError::rejected("UNKNOWN", format!("who is {name}")));
+        return Err(HandlerError::rejected("UNKNOWN", format!("who is {name:.6}")));
     }
     user.record(Named(name.clone()));
+    user.on_commit().reserve(&NICKNAME, name);
     Ok(format!("hello, {name}"))
 }
 
@@ -62,7 +66,8 @@ async fn check(url: &str, places: impl AsyncFn() -> String) -> anyhow::Result<()
     let users = post.service("users").decide(name).rows::<User>().saga_fn(welcome).start().await?;
     let sealed = post.subject("user/7").seal(&NAME.to_owned()).await?;
     let sealed = post.saga("7").run(&Welcome(sealed)).await?;
-    for text in [NAME.to_owned(), format!("{NAME}?")] {
+    // The second one needs pages of its own.
+    for text in [NAME.to_owned(), format!("{}?", NAME.repeat(2_000))] {
         let post = post.with_metadata(&NAME)?;
         let is_greeted = post.send("7", &Name(text.clone())).await.is_ok();
         let kept = post.send_kept("7", &Name(text)).await?;
@@ -81,7 +86,9 @@ async fn check(url: &str, places: impl AsyncFn() -> String) -> anyhow::Result<()
     };
     let _late = timeout(Duration::from_secs(60), gone).await;
     assert_eq!(places().await, "", "{url}");
+    // It leaves its last report.
     users.stop().await;
+    assert_eq!(places().await, "", "{url}");
     Ok(())
 }
 

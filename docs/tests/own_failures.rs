@@ -44,6 +44,44 @@ mod sqlite {
         Ok(())
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_first_sealed_unique_value_does_not_wait_for_its_own_transaction()
+    -> anyhow::Result<()> {
+        use postrider::{
+            Unique,
+            sealed::{Keys, Sealed},
+        };
+
+        const EMAIL: Unique<User, Sealed<String>> = Unique::new("email");
+
+        #[derive(Serialize, Deserialize, Command)]
+        #[command("register", entity = "user")]
+        struct Register(Sealed<String>);
+
+        async fn register(
+            tx: &mut Transaction<'_, Sqlite>,
+            user: &mut Entity<User>,
+            command: &Register,
+        ) -> anyhow::Result<()> {
+            user.on_commit().reserve(&EMAIL, &command.0);
+            claim(tx, user, &Claim(user.id().to_owned())).await
+        }
+
+        let folder = tempfile::tempdir()?;
+        let url = format!("sqlite://{}/users.db?mode=rwc", folder.path().display());
+        let post = Postrider::open(&url).await?.with_keys(Keys::from_text(&Keys::new_line()?)?);
+        let pool = Pool::<Sqlite>::connect(&url).await?;
+        sqlx::raw_sql(TABLE).execute(&pool).await?;
+        let _service = post.service("users").decide_in(&pool, register).start().await?;
+        for (id, code) in [("1", None), ("2", Some(codes::TAKEN))] {
+            let sent =
+                post.send(id, &Register(post.subject(id).seal(&"a".to_owned()).await?)).await;
+            assert_eq!(sent.as_ref().err().map(postrider::RpcError::code), code);
+        }
+        assert_eq!(sqlx::query("select * from names").fetch_all(&pool).await?.len(), 1);
+        Ok(())
+    }
+
     /// Its table is missing.
     struct Unprepared;
 

@@ -301,7 +301,7 @@ pub use postrider_core as core;
 pub use postrider_core::options::{Credentials, Options, Tls};
 pub use postrider_core::{Error, ErrorKind, Result, Transport};
 pub use postrider_patterns::event_sourcing::{
-    Aggregate, Entity, Repository, RowKey, Rows, ViewRow,
+    Aggregate, Entity, Index, Indexes, Repository, RowKey, Rows, Unique, ViewRow,
 };
 pub use postrider_patterns::saga::{Saga, Sagas};
 pub use postrider_patterns::schedule::{Schedule, Scheduler, Schedules, Tick};

@@ -12,6 +12,9 @@ pub use postrider_macros::{Command, Event, EventSet, Query, Request, Saga, Signa
 pub use crate::{
     Batch, BatchLimits, CallOptions, Changes, Context, Event, HandlerError, Limit, Request,
     RetryPolicy, Saga, Schedule, StoredStatus, SubmitOptions, Task, View,
-    app::{LocalStep as _, LocalUndo as _, Postrider, ServiceBuilder, State, StepKey, TaskId},
+    app::{
+        Effects as _, LocalStep as _, LocalUndo as _, Postrider, ServiceBuilder, State, StepKey,
+        TaskId,
+    },
     saga::{SagaId, SagaOf},
 };

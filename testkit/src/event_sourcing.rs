@@ -35,7 +35,12 @@
 
 use std::fmt::{self, Debug};
 
-use postrider_patterns::{Aggregate, Entity};
+use postrider_patterns::{
+    Aggregate, Entity, Request, Task,
+    event_sourcing::{Unique, UniqueValue},
+    reexports::chrono::{DateTime, Utc},
+    saga::SagaInput,
+};
 
 /// Creates an entity from its earlier events. If the compiler cannot infer its type, write `given::<User>([…])`.
 pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> Given<A> {
@@ -48,6 +53,12 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> Given<
 pub struct Given<A: Aggregate>(Entity<A>);
 
 impl<A: Aggregate> Given<A> {
+    /// Sets the time that [`Entity::now`] returns. Default: that of the system.
+    pub fn at(mut self, time: DateTime<Utc>) -> Self {
+        self.0.set_now(time);
+        self
+    }
+
     /// Makes the decision. For a function of `ServiceBuilder::decide`, pass `|account| book(account, &command)`.
     pub fn when<T, E>(
         mut self,
@@ -63,6 +74,43 @@ impl<A: Aggregate> Given<A> {
 pub struct Decision<A: Aggregate, T, E> {
     entity: Entity<A>,
     result: Result<T, E>,
+}
+
+/// The effects of `on_commit`, in their order. A decision that has failed has none. The entity has the ID `given`.
+impl<A: Aggregate, T, E> Decision<A, T, E> {
+    fn effects<V: 'static>(&self, kind: &str) -> Vec<(&str, &V)> {
+        let effects = self.entity.noted_effects().filter(|it| self.result.is_ok() && it.0 == kind);
+        effects.filter_map(|(_, target, value)| Some((target, value.downcast_ref()?))).collect()
+    }
+
+    /// Returns the submitted tasks of a type.
+    pub fn tasks<V: Task>(&self) -> Vec<&V> {
+        self.effects("task").into_iter().map(|(_, task)| task).collect()
+    }
+
+    /// Returns the sent commands of a type, each with the ID of its entity.
+    pub fn commands<C: Request>(&self) -> Vec<(&str, &C)> {
+        self.effects("command")
+    }
+
+    /// Returns the inputs of the started sagas of a type, each with the ID of its saga.
+    pub fn sagas<I: SagaInput>(&self) -> Vec<(&str, &I)> {
+        self.effects("saga")
+    }
+
+    /// Returns the value that the decision has reserved. No other entity exists here, so none is taken.
+    pub fn reserved<V: UniqueValue>(&self, unique: &Unique<A, V>) -> Option<&V> {
+        self.claim(unique)?.as_ref()
+    }
+
+    /// Returns whether the decision has released the value.
+    pub fn has_released<V: UniqueValue>(&self, unique: &Unique<A, V>) -> bool {
+        self.claim(unique).is_some_and(Option::is_none)
+    }
+
+    fn claim<V: UniqueValue>(&self, unique: &Unique<A, V>) -> Option<&Option<V>> {
+        Some(self.effects("unique").into_iter().rfind(|(name, _)| *name == unique.name())?.1)
+    }
 }
 
 impl<A: Aggregate<Event: Debug + PartialEq>, T, E: Debug> Decision<A, T, E> {

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use postrider::{
     Store,
     codec::ReadableBody,
-    event_sourcing::Origin,
+    event_sourcing::{Origin, unique_names},
     reexports::chrono::{DateTime, Utc},
     store::{EventQuery, StoredEvent},
 };
@@ -86,6 +86,11 @@ pub(crate) async fn run(Arguments { store, command }: Arguments) -> Result<Strin
         return Ok(format!("no events after version {after}\n"));
     };
     let mut blocks = entries.iter().map(Entry::text).collect::<Result<Vec<_>>>()?;
+    let names = unique_names(&*store, &stream).await?;
+    blocks.extend(
+        (!names.is_empty())
+            .then(|| format!("It holds these unique values: {}\n", printable(&names.join(", ")))),
+    );
     blocks.extend(has_more.then(|| format!("For more, add: --after {}\n", last.version)));
     Ok(blocks.join("\n"))
 }

@@ -10,7 +10,7 @@ use axum::{
 };
 use futures_util::future::try_join_all;
 use postrider_patterns::{
-    event_sourcing::Origin,
+    event_sourcing::{Origin, unique_names},
     operations::ProjectionCatalog,
     store::{EventQuery, StoredEvent},
 };
@@ -50,6 +50,8 @@ struct List {
     earlier: Option<String>,
     /// The views with a row of the entity, with the links to those.
     rows: Vec<(String, String)>,
+    /// The names of the unique values that the entity holds.
+    unique: Vec<String>,
 }
 
 impl List {
@@ -115,7 +117,11 @@ async fn list(State(app): State<App>, Query(mut search): Query<Search>) -> Resul
         .views_of(&search.stream)
         .filter(|_| !search.stream.is_empty() && !events.is_empty());
     let rows = views.map(|(view, key)| (view.to_owned(), rows_link(view, key))).collect();
-    Page::new(title, &List { search, events, origins, earlier, rows })
+    let unique = match &*search.stream {
+        "" => Vec::new(),
+        stream => read(unique_names(&*store, stream)).await?,
+    };
+    Page::new(title, &List { search, events, origins, earlier, rows, unique })
 }
 
 fn data(event: &StoredEvent) -> String {

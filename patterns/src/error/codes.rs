@@ -91,3 +91,6 @@ pub const SAGA_EXISTS: &str = "SAGA_EXISTS";
 
 /// The saga has ended without reading the signal.
 pub const SIGNAL_UNREAD: &str = "SIGNAL_UNREAD";
+
+/// Another entity holds the [unique value](crate::event_sourcing::Unique) that a decision has reserved.
+pub const TAKEN: &str = "TAKEN";

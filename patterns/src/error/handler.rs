@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     DomainError, EarlierRuns, ErrorClass, PublishError, RpcError, SagaEnded, SagaError,
-    StreamError, class_of, codes,
+    StreamError, Taken, class_of, codes,
     domain::Detail,
     fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
     source::Source,
@@ -512,6 +512,9 @@ impl HandlerError {
             return Some(Self { is_postponed: false, is_outage: false, ..error.clone() });
         }
         if let Some(error) = error_of_transport_or_store(error) {
+            if let Some(taken) = error.source().and_then(<dyn Error>::downcast_ref::<Taken>) {
+                return Some(Self::rejected(taken.code, taken.to_string()));
+            }
             let failed = new(class_of(error)).blaming(Fault::of(error));
             let has_ended = error.source().is_some_and(<dyn Error>::is::<SagaEnded>);
             return Some(if has_ended { failed.with_code(codes::SAGA_ENDED) } else { failed });

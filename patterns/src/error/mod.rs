@@ -48,6 +48,7 @@ mod saga;
 mod source;
 mod stream;
 pub mod stream_codes;
+mod taken;
 pub(crate) mod task;
 mod text;
 
@@ -56,6 +57,7 @@ pub(crate) use self::{
     earlier_runs::EarlierRuns,
     fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
     saga::SagaEnded,
+    taken::Taken,
     text::{shorten, truncate},
 };
 pub use self::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, Escaped};
+use postrider_core::{Error, Escaped, HeaderValue};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -10,7 +10,7 @@ use super::{Aggregate, Entity, Repository, recorded::LoadError};
 use crate::{
     background::Conflicts,
     consumer::Context,
-    error::{ErrorClass, HandlerError},
+    error::{ErrorClass, HandlerError, codes},
     message::headers,
     store::{EventQuery, check_entity_id},
 };
@@ -94,6 +94,28 @@ impl<A: Aggregate> Repository<A> {
             let delay = conflicts.next_delay(&self.env).ok_or(conflict)?;
             while_wanted(context, sleep(delay)).await?;
         }
+    }
+
+    /// For `decide_in`: refuses an undo that would create the entity of its step again, which was erased in between.
+    ///
+    /// The undo counts as done, unless it `has_other_effects`. Then only an operator knows whether those are still due.
+    #[doc(hidden)]
+    pub fn check_undo(
+        context: &Context,
+        entity: &Entity<A>,
+        has_other_effects: bool,
+    ) -> Result<(), HandlerError> {
+        let undone =
+            context.message().headers.get(headers::UNDONE_ENTITY).and_then(HeaderValue::as_text);
+        let creates = entity.saved_version() == 0 && entity.version() > 0;
+        if !creates || undone != Some(A::TYPE) || context.command()?.aggregate_id != entity.id() {
+            return Ok(());
+        }
+        let code = if has_other_effects { codes::UNDO_IN_DOUBT } else { codes::ERASED };
+        Err(HandlerError::rejected(
+            code,
+            "the undo has saved nothing, because the entity of its step was erased",
+        ))
     }
 
     /// Returns how long a refused command waits for another release. `None` unless it holds up a line.

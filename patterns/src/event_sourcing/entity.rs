@@ -1,10 +1,10 @@
-use std::{fmt, ops::Deref};
+use std::{fmt, ops::Deref, sync::OnceLock};
 
 use chrono::{DateTime, SubsecRound, Utc};
 use postrider_core::{Env, Error, ErrorKind, Result};
 use uuid::Uuid;
 
-use super::{Aggregate, recorded::check_decodable};
+use super::{Aggregate, effects::Effects, recorded::check_decodable};
 use crate::{
     codec::CodecError,
     pubsub::EventSet,
@@ -27,6 +27,9 @@ pub struct Entity<A: Aggregate> {
     pub(super) has_outdated_snapshot: bool,
     /// Whether it has applied an event of an unknown version. Another release must not trust such a state.
     pub(super) is_guessed: bool,
+    /// The time of the current decision, once that has asked for it.
+    now: OnceLock<DateTime<Utc>>,
+    pub(super) effects: Option<Box<Effects>>,
 }
 
 impl<A: Aggregate> Entity<A> {
@@ -54,6 +57,8 @@ impl<A: Aggregate> Entity<A> {
             last_event: None,
             has_outdated_snapshot: false,
             is_guessed: false,
+            now: OnceLock::new(),
+            effects: None,
         }
     }
 
@@ -70,11 +75,30 @@ impl<A: Aggregate> Entity<A> {
         self.saved_version + self.uncommitted.len() as u64
     }
 
+    /// Returns the time of the decision, to the microsecond. It is virtual in tests on virtual time.
+    ///
+    /// It stays the same until the entity is saved, and later events of the decision have it as their time. A decision that runs again
+    /// after a conflict gets a new one.
+    pub fn now(&self) -> DateTime<Utc> {
+        *self.now.get_or_init(|| self.clock())
+    }
+
+    /// For the testkit: sets the result of [`now`](Self::now).
+    #[doc(hidden)]
+    pub fn set_now(&mut self, time: DateTime<Utc>) {
+        self.now = time.into();
+    }
+
+    /// Stores keep microseconds, and a published event must have the time of the stored one.
+    fn clock(&self) -> DateTime<Utc> {
+        self.env.timestamp().trunc_subsecs(6)
+    }
+
     /// Applies a new event. [`Repository::save`](super::Repository::save) stores it.
     pub fn record(&mut self, event: A::Event) {
         self.state.apply(&event);
-        // Stores keep microseconds, and the published event must have the time of the stored one.
-        self.stamps.push((self.env.new_id(), self.env.timestamp().trunc_subsecs(6)));
+        self.stamps
+            .push((self.env.new_id(), self.now.get().copied().unwrap_or_else(|| self.clock())));
         self.uncommitted.push(event);
     }
 
@@ -82,6 +106,20 @@ impl<A: Aggregate> Entity<A> {
     #[must_use]
     pub fn uncommitted(&self) -> &[A::Event] {
         &self.uncommitted
+    }
+
+    /// Whether it has neither new events nor effects.
+    pub(super) const fn is_unchanged(&self) -> bool {
+        self.uncommitted.is_empty() && self.effects.is_none()
+    }
+
+    /// Returns the version and the ID of its last event, saved or not.
+    pub(super) fn newest_event(&self) -> Option<(u64, Uuid)> {
+        Some((self.version(), self.stamps.last().map(|(id, _)| *id).or(self.last_event)?))
+    }
+
+    pub(super) fn end_decision(&mut self) {
+        (self.now, self.effects) = (OnceLock::new(), None);
     }
 
     pub(super) const fn saved_version(&self) -> u64 {
@@ -130,8 +168,9 @@ impl<A: Aggregate> Entity<A> {
     }
 
     pub(super) fn mark_saved(&mut self) {
+        self.last_event = self.newest_event().map(|(_, id)| id);
         self.saved_version = self.version();
-        self.last_event = self.stamps.last().map(|(id, _)| *id).or(self.last_event);
+        self.end_decision();
         self.uncommitted.clear();
         self.stamps.clear();
         self.has_outdated_snapshot = false;

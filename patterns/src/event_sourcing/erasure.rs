@@ -37,7 +37,8 @@ impl<A: Aggregate> Repository<A> {
     ///   added to the log and does not identify the entity.
     /// - A writer that has loaded the entity before fails with a conflict. The ID can be used again, from version 1. Do so
     ///   only after such writers have ended, because conflicts are detected by the version alone.
-    /// - Its unfinished kept commands are cancelled, except for one whose handler calls this through `Postrider::entities`. The records
+    /// - Its [unique values](super::Unique) become free.
+    /// - It cancels the entity's unfinished kept commands, but not the one whose handler calls this through `Postrider::entities`. The records
     ///   and stored replies of its commands lose their data. A repeat has no effect, and fails with the code
     ///   [`ERASED`](crate::error::codes::ERASED). Running workers discard its dead letters within a minute.
     /// - A command that is sent later creates a new entity with this ID.
@@ -70,6 +71,7 @@ impl<A: Aggregate> Repository<A> {
         let changes = changes.and(commands.discards(&names).await?);
         let changes = changes.erase_stream(&*stream);
         let mut notified = self.commit_erasure(id, changes, &definitions).await?;
+        Box::pin(self.free_values(&stream)).await?;
         // Those that have ended since the first pass.
         self.erase_commands(id, &mut commands).await?;
 

@@ -2,7 +2,7 @@
 //!
 //! - An [`Aggregate`] is the state, and applies the events to it. An [`Entity`] is an aggregate with an ID and a version.
 //! - A command changes one entity. Add its function to a service with `ServiceBuilder::decide`.
-//! - A [`ViewRow`] is computed from the events, for queries. [`Rows`] reads them.
+//! - A [`ViewRow`] is computed from the events, for queries. [`Rows`] reads, finds and watches them.
 //! - A [`Repository`] loads, saves and erases entities without a command. `Postrider::entities` returns one.
 //! - A [`Projection`] with its own handler can follow several types of entities, for example to keep a [`View`].
 //!
@@ -57,6 +57,7 @@
 mod aggregate;
 mod commands;
 mod concurrency_error;
+mod effects;
 mod entity;
 mod erasure;
 mod inline_views;
@@ -70,6 +71,7 @@ mod repository;
 mod rows;
 mod snapshots;
 mod stream_lock;
+mod unique;
 mod view;
 
 pub(crate) use self::projection::Definition;
@@ -82,11 +84,13 @@ pub use self::{
     projection::{Projection, ProjectionFailure, ProjectionStatus},
     recorded::Recorded,
     repository::Repository,
-    rows::{RowKey, Rows, ViewRow},
+    rows::{AnyIndex, Find, Found, Index, IndexValue, Indexes, RowKey, Rows, ViewRow},
+    unique::{Unique, UniqueValue},
     view::View,
 };
 #[doc(hidden)]
 pub use self::{
     commands::Attempt,
     projection::{Input, Inputs},
+    unique::unique_names,
 };

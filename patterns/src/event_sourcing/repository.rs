@@ -1,4 +1,4 @@
-use std::{fmt, sync::Arc};
+use std::{any::Any, fmt, sync::Arc};
 
 use postrider_core::{Env, Error, ErrorKind, Result};
 use serde::Serialize;
@@ -42,6 +42,10 @@ pub struct Repository<A: Aggregate> {
     pub(super) tolerance: Arc<Tolerance>,
     /// `None` if it stores no [origins](super::Origin).
     pub(super) author: Option<Author>,
+    /// What sends the messages of a decision.
+    pub(super) client: Option<Arc<dyn Any + Send + Sync>>,
+    #[cfg(feature = "sealed")]
+    pub(super) keyring: Option<crate::sealed::Keyring>,
 }
 
 /// Returns changes that are committed together with new events.
@@ -77,6 +81,9 @@ impl<A: Aggregate> Repository<A> {
             views: Vec::new(),
             tolerance: Arc::default(),
             author: None,
+            client: None,
+            #[cfg(feature = "sealed")]
+            keyring: None,
         };
         A::configure_repository(plain, bus)
     }
@@ -176,6 +183,7 @@ impl<A: Aggregate> Repository<A> {
         if is_saved {
             entity.mark_saved();
         }
+        entity.end_decision();
         if self.decode_snapshot.is_none() {
             recent::keep(&self.store, entity);
         }
@@ -325,17 +333,18 @@ impl<A: Aggregate> Repository<A> {
         mut entity: Entity<A>,
         reply: T,
     ) -> Result<T, HandlerError> {
-        if !entity.uncommitted().is_empty() {
+        if !entity.is_unchanged() {
+            Self::check_undo(context, &entity, entity.effects.is_some())?;
+            let changes = self.all_changes(&entity, Some(context)).await?;
             let recorded_reply = context.completion().await?.reply(&reply)?;
-            let changes = self.changes_caused_by(&entity, Some(context))?;
             self.commit(&mut entity, changes.and(recorded_reply)).await?;
         }
         self.leave(entity, true);
         Ok(reply)
     }
 
-    /// Saves the new events of an entity. It can be called again after any error: events that were saved are not saved
-    /// twice.
+    /// Saves the new events of an entity, and what its `on_commit` has collected. With a new event, it can be called again after
+    /// any error: nothing is saved twice.
     ///
     /// Not cancellation safe: if the future is dropped, the events may have been saved.
     ///
@@ -344,13 +353,14 @@ impl<A: Aggregate> Repository<A> {
     /// - [`Conflict`](ErrorKind::Conflict) with a [`ConcurrencyError`] as source, if another writer has saved events of
     ///   the entity since it was loaded. Load it again.
     /// - [`Unknown`](ErrorKind::Unknown) if the events may have been saved.
-    /// - The errors of [`changes`](Self::changes). Nothing was saved.
+    /// - The errors of [`save_on_commit`](Self::save_on_commit). Nothing was saved.
     /// - Otherwise the errors of [`Store::commit`]. Nothing was saved.
     pub async fn save(&self, entity: &mut Entity<A>) -> Result<()> {
-        if entity.uncommitted().is_empty() {
+        if entity.is_unchanged() {
+            entity.end_decision();
             return Ok(());
         }
-        let changes = self.changes(entity)?;
+        let changes = self.save_on_commit(entity).await?;
         self.commit(entity, changes).await
     }
 
@@ -365,9 +375,36 @@ impl<A: Aggregate> Repository<A> {
     ///
     /// [`Invalid`](ErrorKind::Invalid) if an event or a row of a view cannot be encoded as JSON, or could not be decoded
     /// again. Also if the events must be published, but the repository [has no bus](Self::new), and if the ID is empty, contains
-    /// NUL, or has more than 1,023 bytes together with the type.
+    /// NUL, or has more than 1,023 bytes together with the type. An entity that has used `on_commit` needs
+    /// [`save_on_commit`](Self::save_on_commit).
     pub fn changes(&self, entity: &Entity<A>) -> Result<Changes> {
+        if entity.effects.is_some() {
+            let why = "the entity has effects of `on_commit`, which these changes would lack; await `save_on_commit` instead";
+            return Err(Error::new(ErrorKind::Invalid, "save", why));
+        }
         self.changes_caused_by(entity, None)
+    }
+
+    /// As [`changes`](Self::changes), together with what the entity's `on_commit` has collected. After the commit, load the entity
+    /// again to continue with it. Cancellation safe.
+    ///
+    /// On SQLite, call it before your own transaction begins. The first sealed [`Unique`](super::Unique) value of a store makes a
+    /// commit of its own.
+    ///
+    /// # Errors
+    ///
+    /// - those of `changes`, and of the methods `…_on_commit` of the client
+    /// - [`Rejected`](ErrorKind::Rejected) if another entity holds a unique value. As a [`HandlerError`], it has the code
+    ///   [`TAKEN`](crate::error::codes::TAKEN)
+    pub async fn save_on_commit(&self, entity: &Entity<A>) -> Result<Changes> {
+        self.all_changes(entity, None).await
+    }
+
+    async fn all_changes(&self, entity: &Entity<A>, cause: Option<&Context>) -> Result<Changes> {
+        let changes = self.changes_caused_by(entity, cause)?;
+        let Some(effects) = &entity.effects else { return Ok(changes) };
+        // Boxed, because this future is part of that of each command.
+        Ok(changes.and(Box::pin(self.effect_changes(entity, effects)).await?))
     }
 
     fn changes_caused_by(&self, entity: &Entity<A>, cause: Option<&Context>) -> Result<Changes> {
@@ -407,6 +444,10 @@ impl<A: Aggregate> Repository<A> {
     }
 
     async fn commit(&self, entity: &mut Entity<A>, changes: Changes) -> Result<()> {
+        // Without an event, nothing would show that a second attempt is a repeat.
+        if entity.uncommitted().is_empty() {
+            return self.store.commit(changes).await.map(|()| entity.mark_saved());
+        }
         let result = match self.store.commit(changes.clone()).await {
             // If this attempt has succeeded, the second one ends with a conflict.
             Err(unknown) if unknown.kind() == ErrorKind::Unknown => {
@@ -459,6 +500,9 @@ impl<A: Aggregate> Clone for Repository<A> {
             effects: self.effects.clone(),
             views: self.views.clone(),
             author: self.author.clone(),
+            client: self.client.clone(),
+            #[cfg(feature = "sealed")]
+            keyring: self.keyring.clone(),
             tolerance: Arc::clone(&self.tolerance),
         }
     }

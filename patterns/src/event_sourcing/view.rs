@@ -243,7 +243,7 @@ impl<R: Serialize + DeserializeOwned> View<R> {
 }
 
 /// A projection cannot seal the plain value of an old event.
-fn encode(row: &impl Serialize) -> Result<Bytes, CodecError> {
+pub(super) fn encode(row: &impl Serialize) -> Result<Bytes, CodecError> {
     keeping_plain(|| {
         Codec::Json.encode_within(row, Limits::default().with_max_body_bytes(usize::MAX))
     })

@@ -95,6 +95,8 @@ pub const ENTITY_TYPE: &str = "postrider-entity-type";
 pub const LINE: &str = "postrider-line";
 /// In a request or a task that is a step or an undo, or that was sent for one: the ID of its saga.
 pub const SAGA_ID: &str = "postrider-saga-id";
+/// In an undo that is a command to the same ID as its step: the entity type of that step.
+pub const UNDONE_ENTITY: &str = "postrider-undone-entity";
 /// In an undo that must save nothing: `unsaved` if its step has saved nothing, or `unknown`.
 pub const UNDONE_STEP: &str = "postrider-undone-step";
 /// In an error reply: `orderly` or `failed`, if a handler may have run for the same request before.

@@ -7,7 +7,7 @@ use postrider_core::Env;
 use tokio::time::Instant;
 
 use super::{
-    cipher::Cipher,
+    cipher::{Cipher, KeyBytes},
     record::SubjectKey,
     value::{KeyId, SubjectHash},
 };
@@ -19,6 +19,7 @@ pub(super) const MAX_CACHED: u64 = 10_000;
 pub(super) struct OpenKey {
     pub(super) id: KeyId,
     pub(super) cipher: Cipher,
+    pub(super) hash_key: KeyBytes,
 }
 
 /// What the store has for a subject.
@@ -30,7 +31,8 @@ pub(super) enum Found {
 
 impl Found {
     pub(super) fn key(key: &SubjectKey) -> Self {
-        Self::Key(Arc::new(OpenKey { id: key.id, cipher: Cipher::new(&key.bytes) }))
+        let hash_key = blake3::derive_key("postrider 1 unique values", &key.bytes[..]).into();
+        Self::Key(Arc::new(OpenKey { id: key.id, cipher: Cipher::new(&key.bytes), hash_key }))
     }
 }
 

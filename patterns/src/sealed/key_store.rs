@@ -10,7 +10,12 @@ use super::{
     root_keys::Keys,
     value::{SubjectHash, hash_of},
 };
-use crate::store::{Changes, Expected, Item, ItemChange, ItemQuery, Store, kinds::SUBJECT_KEY};
+use crate::{
+    background::repeat_on_conflict,
+    store::{
+        Changes, Expected, Item, ItemChange, ItemQuery, Reservation, Store, kinds::SUBJECT_KEY,
+    },
+};
 
 const PAGE: usize = 500;
 
@@ -41,7 +46,7 @@ pub enum KeyState {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyCounts {
-    /// Those with a key, by the ID of its root key.
+    /// Those with a key, by the ID of its root key. The secret of [unique values](crate::event_sourcing::Unique) counts as one.
     pub by_root_key: BTreeMap<String, u64>,
     /// Those that were erased.
     pub erased: u64,
@@ -106,12 +111,16 @@ impl KeyStore {
         hashes.sort_unstable();
         hashes.dedup();
         for page in hashes.chunks(PAGE) {
-            let mut changes = Changes::new();
-            for hash in page {
-                let item = self.item(hash).await?;
-                changes = changes.and(self.erasure(hash, item.as_ref().map(|item| &*item.data)));
-            }
-            self.commit_without_traces(changes).await?;
+            repeat_on_conflict(|| async {
+                let mut changes = Changes::new();
+                for hash in page {
+                    let item = self.item(hash).await?;
+                    changes = changes
+                        .and(self.erasure(hash, item.as_ref().map(|item| &*item.data)).await?);
+                }
+                self.commit_without_traces(changes).await
+            })
+            .await?;
         }
         Ok(())
     }
@@ -169,14 +178,20 @@ impl KeyStore {
         self.store.item(SUBJECT_KEY, &item_key(subject)).await
     }
 
-    /// Returns the changes that erase a subject whose item has this data. The first erasure keeps its time.
-    pub(super) fn erasure(&self, subject: &SubjectHash, data: Option<&[u8]>) -> Changes {
+    /// Returns the changes that erase a subject whose item has this data, and free its unique values. The first erasure keeps its time.
+    pub(super) async fn erasure(
+        &self,
+        subject: &SubjectHash,
+        data: Option<&[u8]>,
+    ) -> Result<Changes> {
         let key = item_key(subject);
         if matches!(data.map(|data| Record::decode(&key, data)), Some(Ok(Record::Erased { .. }))) {
-            return Changes::new();
+            return Ok(Changes::new());
         }
         let mark = Record::Erased { erased_at: self.store.timestamp(), had_key: data.is_some() };
-        Changes::new().item(mark.put(&key, Expected::Any))
+        Ok(Reservation::release_subject(&*self.store, &key)
+            .await?
+            .item(mark.put(&key, Expected::Any)))
     }
 
     pub(super) async fn page(&self, after: &str, max: usize) -> Result<Vec<Item>> {

@@ -39,9 +39,9 @@ mod survey;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod unique;
 mod value;
 
-pub(crate) use self::survey::Survey;
 #[doc(hidden)]
 pub use self::transaction::KeyTransaction;
 pub use self::{
@@ -51,3 +51,4 @@ pub use self::{
     subject::Subject,
     value::Sealed,
 };
+pub(crate) use self::{survey::Survey, unique::Opened};

@@ -66,7 +66,8 @@ impl Subject {
         encrypt_unless_erased(subject, &keyring.find_or_create(&subject).await?, &value.bytes)
     }
 
-    /// Destroys the key, so that no copy of the subject's values can be read again. Nothing can be sealed for it later.
+    /// Destroys the key, so that no copy of the subject's values can be read again. Nothing can be sealed for it later. Its
+    /// [unique values](crate::event_sourcing::Unique) become free.
     ///
     /// It applies to this keyring at once, and to all others within a minute. Backups of the store still have the key.
     /// Cancellation safe, and it can be repeated.
@@ -99,7 +100,7 @@ impl Subject {
         let (keyring, subject) = self.prepare_to_join("erase")?;
         let item = keyring.0.keys.item(&subject).await?;
         self.check_known(item.is_some())?;
-        Ok(keyring.pending_erasure(&subject, item.as_ref().map(|item| &*item.data)))
+        keyring.pending_erasure(&subject, item.as_ref().map(|item| &*item.data)).await
     }
 
     pub(super) fn check_known(&self, has_item: bool) -> Result<()> {
@@ -133,9 +134,13 @@ impl Subject {
 
 impl Keyring {
     /// Returns the erasure of a subject whose item has this data, for a commit that this keyring does not see.
-    pub(super) fn pending_erasure(&self, subject: &SubjectHash, data: Option<&[u8]>) -> Changes {
+    pub(super) async fn pending_erasure(
+        &self,
+        subject: &SubjectHash,
+        data: Option<&[u8]>,
+    ) -> Result<Changes> {
         self.0.cache.doubt(subject);
-        self.0.keys.erasure(subject, data)
+        self.0.keys.erasure(subject, data).await
     }
 }
 

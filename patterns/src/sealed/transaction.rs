@@ -63,7 +63,7 @@ impl Subject {
         let (keyring, subject) = self.prepare_to_join("erase")?;
         let data = transaction.item(SUBJECT_KEY, &item_key(&subject)).await?;
         self.check_known(data.is_some())?;
-        transaction.try_apply(keyring.pending_erasure(&subject, data.as_deref())).await
+        transaction.try_apply(keyring.pending_erasure(&subject, data.as_deref()).await?).await
     }
 }
 

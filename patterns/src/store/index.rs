@@ -146,7 +146,7 @@ impl ItemSearch {
 }
 
 /// Returns the lowest key that follows all keys with this prefix.
-fn end_of(prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
         None => vec![u8::MAX; MAX_INDEX_KEY_BYTES + 1],

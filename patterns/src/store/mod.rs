@@ -54,6 +54,7 @@ mod message;
 mod outbox_backlog;
 mod outlook;
 mod pages;
+mod reservation;
 mod restore;
 mod stall;
 pub(crate) mod step_saves;
@@ -114,10 +115,12 @@ pub(crate) use self::{
     duty::{Alarms, Board, Duty, Known, Next, Reporter, Trouble, known},
     envelope::{decode, decode_envelope, encode},
     finder::{Entry, Finder, MAX_SORTED, Range},
+    index::end_of,
     index_key::{IndexKey, PART},
     lease::Lease,
     outbox_backlog::outbox_backlog,
     pages::{PAGE_BYTES, Pages, Scan, change_all, visit_items},
+    reservation::Reservation,
     stall::{lease_holds_until, leases_end},
     step_saves::Aftermath,
     stranded::stranded,

@@ -32,8 +32,12 @@ impl Postrider {
     ///
     /// As [`store`](Self::store).
     pub fn entities<A: Aggregate>(&self) -> Result<Repository<A>> {
-        Ok(Repository::with_bus(self.store()?, self.outbox_bus())
-            .with_origin(self.cause.clone(), self.metadata.clone()))
+        let entities = Repository::with_bus(self.store()?, self.outbox_bus())
+            .with_origin(self.cause.clone(), self.metadata.clone())
+            .with_client(self.clone());
+        #[cfg(feature = "sealed")]
+        let entities = entities.with_keyring(self.keyring().cloned());
+        Ok(entities)
     }
 
     /// Returns the reader of the rows `R`. A service computes them if it has [`rows`](super::ServiceBuilder::rows).

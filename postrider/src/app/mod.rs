@@ -6,6 +6,7 @@ mod arguments;
 #[cfg(feature = "axum08")]
 mod axum08;
 mod client;
+mod effects;
 mod entities;
 mod handler;
 mod local_steps;
@@ -48,6 +49,7 @@ pub use self::service::EntityHandler;
 pub use self::{
     arguments::State,
     client::Postrider,
+    effects::{Effects, OnCommit},
     handler::Handler,
     local_steps::{LocalStep, LocalUndo, StepKey},
     service::{EntityCommand, ServiceBuilder},

@@ -114,7 +114,7 @@ pub(super) fn is_within(projection: &str) -> bool {
 }
 
 /// Returns whether the caller is within the transaction of a projection of tables.
-pub(super) fn has_transaction() -> bool {
+pub(crate) fn has_transaction() -> bool {
     CURRENT.try_with(|batch| batch.has_transaction).unwrap_or(false)
 }
 

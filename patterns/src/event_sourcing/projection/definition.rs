@@ -17,6 +17,9 @@ pub(crate) struct Definition {
     pub(crate) output: Output,
     /// Those of a row.
     pub(crate) fields: BTreeSet<String>,
+    /// Those of a row, in their order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) indexes: Vec<String>,
     /// The name that all versions of the rows share, or that of the projection that tables replace.
     pub(crate) family: Option<String>,
     pub(crate) version: u32,
@@ -100,6 +103,11 @@ impl Definition {
             format!(
                 "the stored rows have the fields {:?}, and not {:?}",
                 stored.fields, self.fields
+            )
+        } else if stored.indexes != self.indexes {
+            format!(
+                "the stored rows have the indexes {:?}, and not {:?}",
+                stored.indexes, self.indexes
             )
         } else {
             return Ok(stored == *self);

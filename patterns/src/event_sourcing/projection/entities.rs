@@ -99,6 +99,7 @@ impl Projection {
             streams: stream_prefix::<A>()?,
             output: Output::Tables,
             fields: BTreeSet::new(),
+            indexes: Vec::new(),
             family: replaces.map(str::to_owned),
             version: 0,
             service: None,

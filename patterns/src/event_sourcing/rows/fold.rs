@@ -8,7 +8,7 @@ use std::{
 use futures_util::future::try_join_all;
 use postrider_core::{Error, ErrorKind, Result};
 
-use super::{EventOf, StoredRow, ViewRow, definition, projection_name};
+use super::{EventOf, StoredRow, ViewRow, definition, index::keys_of, projection_name};
 use crate::{
     error::HandlerError,
     event_sourcing::{
@@ -118,7 +118,10 @@ async fn change<R: ViewRow>(
         };
     }
     match row {
-        Some(row) => view.put(key, &StoredRow { row, after }),
+        Some(row) => {
+            let keys = keys_of(&row);
+            Ok(view.put(key, &StoredRow { row, after })?.indexed_by(keys))
+        }
         None => Ok(view.delete(key)),
     }
 }

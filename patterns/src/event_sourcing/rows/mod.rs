@@ -1,7 +1,12 @@
 //! Rows that Postrider computes from the events of one type of entity.
 
+mod find;
 mod fold;
+mod index;
+mod index_value;
+mod local;
 mod reader;
+mod watch;
 
 use std::fmt;
 
@@ -9,7 +14,12 @@ use postrider_core::Result;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use uuid::Uuid;
 
-pub use self::reader::Rows;
+pub use self::{
+    find::{Find, Found},
+    index::{AnyIndex, Index, Indexes},
+    index_value::IndexValue,
+    reader::Rows,
+};
 use super::{
     Aggregate, Recorded,
     aggregate::stream_prefix,
@@ -71,6 +81,10 @@ pub trait ViewRow: Serialize + DeserializeOwned + Send + Sync + 'static {
 
     /// Which row an event changes. Default: each entity has its own row, with its ID as the key.
     const KEY: RowKey<Self> = RowKey::ENTITY;
+
+    /// The indexes for [`Rows::find`], at most five, as in `&[&BY_CUSTOMER]`. Raise [`VERSION`](Self::VERSION) when you change them, or
+    /// the service does not start. Default: none.
+    const INDEXES: Indexes<Self> = &[];
 
     /// Returns the row after an event, or `None` to delete it. `row` is `None` if there is none.
     ///
@@ -152,6 +166,7 @@ fn definition<R: ViewRow>() -> Result<Definition> {
         streams: stream_prefix::<R::Entity>()?,
         output: if R::KEY.is_shared() { Output::SharedRows } else { Output::OwnRows },
         fields: field_names::<R>().iter().copied().map(str::to_owned).collect(),
+        indexes: index::describe_all::<R>()?,
         family: Some(R::NAME.to_owned()),
         version: R::VERSION,
         service: None,

@@ -1,14 +1,18 @@
 use std::{fmt, sync::Arc};
 
-use postrider_core::{Error, ErrorKind, Result};
+use postrider_core::{Error, ErrorKind, Result, sync::lock};
 
-use super::{EventOf, StoredRow, ViewRow, definition, projection_name};
+use super::{
+    EventOf, StoredRow, ViewRow, definition,
+    local::{Local, Marks},
+    projection_name,
+};
 use crate::{
     background::query_scope,
     consumer::{Context, catch_panic},
     event_sourcing::{
         Aggregate, Page, Projection, Recorded, View,
-        projection::Checkpoint,
+        projection::{Checkpoint, batch},
         recorded::{Decoder, LoadError},
         repository::PAGE,
     },
@@ -24,8 +28,8 @@ use crate::{
 /// All methods are cancellation safe. Reads fail with [`ErrorKind::Mismatch`] if the stored rows have other fields than `R`.
 pub struct Rows<R: ViewRow> {
     name: Arc<str>,
-    store: Arc<dyn Store>,
-    view: View<StoredRow<R>>,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) view: View<StoredRow<R>>,
     cause: Option<Context>,
 }
 
@@ -237,14 +241,29 @@ impl<R: ViewRow> Rows<R> {
     }
 
     /// Reads when the projection has caught up, and again if a rebuild may have deleted rows in between.
-    async fn complete<T, F: Future<Output = Result<T>>>(&self, read: impl Fn() -> F) -> Result<T> {
-        let (mut before, ()) =
-            tokio::try_join!(self.store.item(LAST_REBUILD, ""), self.check_definition())?;
+    pub(super) async fn complete<T: Send, F: Future<Output = Result<T>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T> {
+        let (local, marks) = (Local::of::<R>(&self.store), || Marks::read::<R>(&*self.store));
+        // While nothing changes, one call after the read replaces all others. `caught_up` must refuse a transaction.
+        let known = lock(&local.complete_at).filter(|_| !batch::has_transaction());
+        let early = match known {
+            Some(known) => Some((known, read().await)),
+            None => None,
+        };
+        let mut before = marks().await?;
+        if let Some((_, rows)) = early.filter(|(known, _)| *known == before) {
+            return rows;
+        }
+        // Under steady writes, a second early read would be wasted.
+        let had_changed = lock(&local.complete_at).take().is_some();
         loop {
-            self.caught_up().await?;
+            tokio::try_join!(biased; self.check_definition(), self.caught_up())?;
             let rows = read().await?;
-            let after = self.store.item(LAST_REBUILD, "").await?;
-            if after == before {
+            let after = marks().await?;
+            if after.rebuild == before.rebuild {
+                *lock(&local.complete_at) = (after == before && !had_changed).then_some(after);
                 return Ok(rows);
             }
             before = after;

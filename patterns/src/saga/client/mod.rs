@@ -8,6 +8,7 @@ mod event_offers;
 mod event_waits;
 mod failed_steps;
 mod inherited_events;
+mod late_signals;
 mod list_plan;
 mod local;
 mod open_saga;

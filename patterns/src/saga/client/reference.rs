@@ -6,7 +6,7 @@ use std::{
 };
 
 use postrider_core::{Error, ErrorKind, Result};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::{
     SagaClient,
@@ -19,9 +19,9 @@ use super::{
 use crate::{
     codec::{fingerprint, from_json_value},
     consumer::{Context, Outgoing},
-    error::SagaError,
+    error::{HandlerError, SagaError, codes},
     saga::{
-        format::{InboxMessage, SagaInfo, SignalMessage, inbox, storage},
+        format::{InboxMessage, SagaInfo, SagaStatus, SignalMessage, inbox, storage},
         function::{SagaId, SagaInput, SagaWithStatus, Signal, assert_signal},
     },
     store::Changes,
@@ -189,10 +189,45 @@ impl<I: SagaInput> SagaRef<I> {
     ///
     /// [`ErrorKind::Invalid`] if the status is no `T`. Otherwise see [`SagaRef`].
     pub async fn own_status<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        self.info().await?.own_status.as_ref().map(from_json_value).transpose().map_err(|error| {
-            let why = format!("cannot decode the status of the saga: {error}");
-            Error::new(ErrorKind::Invalid, "read", why).with_context("saga", self.id.as_str())
-        })
+        own_status_of(&self.info().await?)
+    }
+
+    /// Waits without a time limit until the saga has [set](crate::saga::SagaOf::set_status) a status that `is_wanted`, and returns that
+    /// status. It returns at once if the current one is. Cancellation safe.
+    ///
+    /// It can miss a status that a later one soon replaces, so accept the later ones too. The status of a saga that has failed no
+    /// longer counts.
+    ///
+    /// # Errors
+    ///
+    /// - those of [`result`](Self::result), if the saga fails or is stuck first
+    /// - [`SagaError::Refused`] with the code [`NO_REPLY`](codes::NO_REPLY) if it succeeds without such a status
+    /// - those of [`own_status`](Self::own_status)
+    pub async fn wait_for_status(
+        &self,
+        is_wanted: impl Fn(&I::Status) -> bool + Sync,
+    ) -> Result<I::Status, SagaError>
+    where
+        I: SagaWithStatus,
+    {
+        let wanted = |info: &SagaInfo| match info.status {
+            SagaStatus::Running | SagaStatus::Completed => {
+                own_status_of(info).map(|status| status.filter(&is_wanted))
+            }
+            _ => Ok(None),
+        };
+        let is_enough = |info: &SagaInfo| !matches!(wanted(info), Ok(None));
+        let mut info = self.info().await?;
+        if !is_enough(&info) {
+            let waiting = self.client()?.state_or_outcome(self.id.as_str(), &is_enough);
+            info = within_handler(self.handler.as_ref(), waiting).await?;
+        }
+        if let Some(status) = wanted(&info)? {
+            return Ok(status);
+        }
+        result_of::<IgnoredAny>(info)?;
+        let why = "the saga has succeeded without the awaited status";
+        Err(SagaError::Refused(HandlerError::rejected(codes::NO_REPLY, why)))
     }
 
     /// [Cancels](SagaClient::cancel) the saga, with its children and tasks. Its result is then [`SagaError::Failed`], with `reason` as
@@ -241,7 +276,7 @@ impl<I: SagaInput> SagaRef<I> {
     }
 
     /// Sends a signal, and returns when it is stored. If the saga ends without reading it, it remains among the
-    /// [unread signals](SagaInfo::unread_signals).
+    /// [unread signals](SagaInfo::unread_signals). To act on that, use [`signal_or_commit`](Self::signal_or_commit).
     ///
     /// # Errors
     ///
@@ -272,6 +307,33 @@ impl<I: SagaInput> SagaRef<I> {
         let id = delivered.restart.as_deref().unwrap_or(self.id.as_str());
         let waiting = client.reply(id, delivered.receipt.unwrap_or_default());
         within_handler(self.handler.as_ref(), waiting).await
+    }
+
+    /// Sends a signal, and commits `otherwise` if the saga does not take it. Use it for a payment that races a deadline, with the
+    /// task that refunds it. Returns whether the saga has taken the signal.
+    ///
+    /// It waits without a time limit until the saga has read the signal, has [refused](crate::saga::SignalReply::refuse) it, or has ended.
+    /// The signal needs a [key](Self::with_key). For 90 days, a repeat with that key has the same result, and no effect.
+    ///
+    /// After an error or a dropped future, call it again, as the sender of a webhook does. If no one does, and the saga ends without
+    /// reading a stored signal, that is a problem of the service.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Invalid`] without a key, and [`ErrorKind::Conflict`] if the key was used for another value
+    /// - [`ErrorKind::NotFound`] if no saga has the ID, because it may still start
+    /// - [`SagaError::Stuck`] and [`SagaError::Other`], as for [`ask`](Self::ask)
+    pub async fn signal_or_commit<S: Signal>(
+        &self,
+        signal: &S,
+        otherwise: Changes,
+    ) -> Result<bool, SagaError> {
+        let (client, message) = (self.client()?, self.message(signal)?);
+        let settling = Box::pin(client.signal_or_commit(&message, otherwise));
+        within_handler(self.handler.as_ref(), settling).await.map_err(|error| match error {
+            SagaError::Other(error) => taken_id(error).into(),
+            other => other,
+        })
     }
 
     /// Returns changes that send a signal if they are committed. They never conflict, and the limit on waiting signals does not
@@ -341,6 +403,13 @@ impl<I: SagaInput> SagaRef<I> {
     fn instance(&self) -> Option<Arc<dyn LocalInstance>> {
         self.client.as_ref().ok()?.local().filter(|it| it.has_function(I::NAME))
     }
+}
+
+fn own_status_of<T: DeserializeOwned>(info: &SagaInfo) -> Result<Option<T>> {
+    info.own_status.as_ref().map(from_json_value).transpose().map_err(|error| {
+        let why = format!("cannot decode the status of the saga: {error}");
+        Error::new(ErrorKind::Invalid, "read", why).with_context("saga", &*info.id)
+    })
 }
 
 /// A mismatch would count as a fault of the server, although the caller has reused an ID.

@@ -30,6 +30,8 @@ const MAX_TRUST: Duration = Duration::from_secs(1);
 /// How often a caller that waits for a reply looks whether the saga is stuck.
 const STUCK_CHECK: Duration = Duration::from_millis(500);
 
+type Condition<'a> = dyn Fn(&SagaInfo) -> bool + Sync + 'a;
+
 /// The instance in this process, while a caller waits.
 struct Local {
     instance: Option<Arc<dyn LocalInstance>>,
@@ -81,7 +83,7 @@ impl SagaClient {
                 let is_here = local.instance.iter().any(|it| it.has_saga(saga_id));
                 is_known = is_here && env.now() < trusted_until;
             }
-            Box::pin(self.stored_outcome(saga_id, trusted_until)).await
+            Box::pin(self.stored_outcome(saga_id, trusted_until, &|_| false)).await
         };
         tokio::select! {
             biased;
@@ -92,8 +94,27 @@ impl SagaClient {
         }
     }
 
+    /// As [`outcome`](Self::outcome), but also returns an earlier state that `is_enough`.
+    pub(super) async fn state_or_outcome(
+        &self,
+        saga_id: &str,
+        is_enough: &Condition<'_>,
+    ) -> Result<SagaInfo> {
+        let local = Local::of(self);
+        tokio::select! {
+            biased;
+            info = self.stored_outcome(saga_id, self.env().deadline(MAX_TRUST), is_enough) => info,
+            error = local.stopped(saga_id) => Err(error),
+        }
+    }
+
     /// Looks for a held descendant from `search_at` on.
-    async fn stored_outcome(&self, saga_id: &str, mut search_at: Instant) -> Result<SagaInfo> {
+    async fn stored_outcome(
+        &self,
+        saga_id: &str,
+        mut search_at: Instant,
+        is_enough: &Condition<'_>,
+    ) -> Result<SagaInfo> {
         let env = self.env();
         // Its end deletes this item.
         let watch = Board::of(&self.store).watch_items(&[(UNFINISHED, saga_id)]);
@@ -110,7 +131,7 @@ impl SagaClient {
                     Error::new(ErrorKind::NotFound, "run", reason).with_context("saga", saga_id)
                 );
             };
-            if info.has_outcome() {
+            if info.has_outcome() || is_enough(&info) {
                 return Ok(info);
             }
             if env.now() >= search_at {

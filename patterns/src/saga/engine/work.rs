@@ -155,7 +155,7 @@ impl Engine {
                         is_open,
                     }))
                 }
-                (Some(undo), _) => Work::Undo(undo, self.unfinished(step)),
+                (Some(undo), _) => Work::Undo(undo.undoing(&request.action), self.unfinished(step)),
             };
         }
         let key = self.info.call_key(step);

@@ -19,6 +19,8 @@
 //! | `arrival/TOPIC/POSITION` | when an event was published. It outlives the event |
 //! | a hash of topic and message ID | the position of the event and its time, against a repeat |
 //! | `value/RECEIPT` | the fingerprint of the signal with this receipt |
+//! | `settled/HASH` | whether the saga has taken a signal of `signal_or_commit` |
+//! | `diverted/RECEIPT` | the fallback of this unread signal was committed |
 //! | `intake/QUEUE` | when the event was published that a subscription has last offered |
 
 use std::time::Duration;

@@ -262,6 +262,8 @@ pub struct Call {
     pub(crate) addressee: Option<Box<Addressee>>,
     /// Set for a command to an entity. A replay does not compare it, because a release may add it.
     pub(crate) entity_type: Option<Box<str>>,
+    /// While an undo is sent to the same ID as its step: the entity type of that step.
+    pub(crate) undone_entity: Option<Box<str>>,
 }
 
 /// Precedes the version in a stored method.
@@ -297,7 +299,16 @@ impl From<StoredCall<String, Value>> for Call {
         let marked =
             marked.and_then(|(name, version)| Some((name.to_owned(), Some(version.parse().ok()?))));
         let (method, version) = marked.unwrap_or((method, None));
-        Self { service, method, params, version, former_names: &[], addressee: saga, entity_type }
+        Self {
+            service,
+            method,
+            params,
+            version,
+            former_names: &[],
+            addressee: saga,
+            entity_type,
+            undone_entity: None,
+        }
     }
 }
 
@@ -351,6 +362,7 @@ impl Call {
             former_names,
             addressee: None,
             entity_type: entity_type.filter(|_| service == COMMANDS).map(Box::from),
+            undone_entity: None,
         };
         Ok(Encoded { value, is_lossy })
     }
@@ -370,6 +382,16 @@ impl Call {
         let mut call = Self::new(SAGAS, Method::named(name), signal)?;
         call.value.addressee = Some(Box::new(to));
         Ok(call)
+    }
+
+    pub(crate) fn undoing(mut self, step: &Action) -> Self {
+        let id = |call: &'_ Self| call.as_command().map(|(id, _)| id.to_owned());
+        if let Action::Call(step) = step
+            && id(step) == id(&self)
+        {
+            self.undone_entity.clone_from(&step.entity_type);
+        }
+        self
     }
 
     /// Returns the ID of the saga, if the call is a [signal](crate::saga::Saga::signal_saga). Its name is the method, and its

@@ -166,6 +166,7 @@ impl StepSaga {
                 former_names: &[],
                 addressee: None,
                 entity_type: None,
+                undone_entity: None,
             }
         };
         self.steps.into_iter().flat_map(move |step| {

@@ -99,6 +99,8 @@ const TABLE: &[(&str, Runner, End, Option<TaskPlace>)] = &[
     (REBUILD, Nothing, Completed, None),
     (LAST_REBUILD, Nothing, Kept, None),
     (VIEW, Nothing, Kept, None),
+    (UNIQUE_VALUE, Nothing, Kept, None),
+    (UNIQUE_GUARD, Nothing, With(UNIQUE_VALUE), None),
     (SNAPSHOT, Nothing, Kept, None),
     (UNCHECKED_EVENTS, Nothing, Kept, None),
     (COMMAND_OWNER, Nothing, Kept, None),

@@ -55,15 +55,13 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     /// the function fails, nothing is saved, and a saga does not undo that command. An entity without events has its default state and the version 0.
     ///
     /// Commands for one entity take turns within a process. If another process saves first, the function runs again, until the
-    /// deadline of the command. So it must have no other effects.
+    /// deadline of the command. So it must have no other effects than those of [`on_commit`](crate::app::Effects::on_commit).
     ///
     /// If this release cannot decode an event of the entity, the command is left to other instances. After 5 seconds, `send` fails
     /// with the code [`UNREADABLE_ENTITY`](crate::error::codes::UNREADABLE_ENTITY). A kept command goes on waiting,
     /// unless it is [unordered](crate::SubmitOptions::unordered). Then the retry policy applies.
     ///
     /// The [module](crate::event_sourcing) has an example.
-    ///
-    /// If more than 250 commands wait for one entity in an instance, they also delay those for other entities.
     pub fn decide<A, C, E>(
         self,
         decide: impl Fn(&mut Entity<A>, &C) -> Result<C::Reply, E> + Send + Sync + 'static,

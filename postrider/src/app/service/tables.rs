@@ -13,7 +13,7 @@ use tokio::{
 use super::{EntityCommand, ServiceBuilder, entities::assert_entity};
 use crate::{
     Aggregate, Changes, Entity, Error, ErrorClass, ErrorKind, HandlerError, Postrider, Projection,
-    Recorded, Result,
+    Recorded, Repository, Result,
     app::transaction::{Sealed, is_refused},
     core::Env,
     error::codes,
@@ -228,7 +228,20 @@ where
     let decided = decide(&mut transaction, &mut entity, command).await.map_err(Into::into);
     let failure = match decided {
         Ok(reply) => {
-            let changes = post.completion().await?.reply(&reply)?.and(entities.changes(&entity)?);
+            post.cause
+                .iter()
+                .try_for_each(|context| Repository::check_undo(context, &entity, true))?;
+            #[cfg(feature = "sealed")]
+            if D::HAS_ONE_WRITER && entities.lacks_secret(&entity).await? {
+                // The commit that creates it would wait for this transaction.
+                drop(transaction);
+                entities.save_on_commit(&entity).await?;
+                return Ok(Attempt::Conflict(HandlerError::conflict(
+                    "the secret of unique values is new",
+                )));
+            }
+            let changes = entities.save_on_commit(&entity).await?;
+            let changes = post.completion().await?.reply(&reply)?.and(changes);
             match commit(post, transaction, changes, start).await {
                 Ok(()) => {
                     entities.leave(entity, true);

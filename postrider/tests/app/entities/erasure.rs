@@ -238,3 +238,28 @@ async fn a_kept_command_can_erase_its_own_entity() -> anyhow::Result<()> {
     assert_eq!(post.wait(&later).await?.status, StoredStatus::Cancelled);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_does_not_create_an_erased_entity_again() -> anyhow::Result<()> {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("order")]
+    struct Order;
+
+    async fn order(saga: Saga, _: Order) -> Result<(), HandlerError> {
+        saga.command("ann", &Book(-5)).undo(&Book(5)).await?;
+        saga.command("ann", &Book(-1)).undo_command("refunds", &Book(1)).await?;
+        saga.sleep(10 * SECOND).await;
+        Err(HandlerError::rejected("NO", "declined"))
+    }
+
+    let post = connect();
+    let _service = post.service("bank").decide(book).saga_fn(order).start().await?;
+    post.send("ann", &Book(6)).await?;
+    let (saga, accounts) = (post.saga("1"), post.entities::<Account>()?);
+    saga.start(&Order).await?;
+    sleep(SECOND).await;
+    accounts.erase("ann", Changes::new()).await?;
+    assert!(saga.result().await.unwrap_err().to_string().contains("declined"));
+    assert_eq!((accounts.load("ann").await?.version(), accounts.load("refunds").await?.0), (0, 1));
+    Ok(())
+}

@@ -1,12 +1,17 @@
 //! Commands, rows and lines of entities, on virtual time.
 
 mod commands;
+mod effects;
 mod erasure;
 mod fields;
+mod indexes;
 mod lines;
 mod owners;
 mod rows;
 mod transfers;
+#[cfg(feature = "sealed")]
+mod unique;
+mod watch;
 
 use std::sync::Arc;
 
@@ -123,7 +128,7 @@ mod next {
     }
 }
 
-fn connect() -> Postrider {
+pub(crate) fn connect() -> Postrider {
     let env = Env::simulated(1);
     let transport: Arc<dyn Transport> =
         Arc::new(InMemory::connect_to(&Broker::new(env.clone())).unwrap());

@@ -10,6 +10,7 @@ mod holds;
 mod inbox;
 mod late_signals;
 mod loops;
+mod payments;
 mod rejections;
 mod releases;
 mod rules;

@@ -224,7 +224,16 @@ impl Attempts {
             }
             Work::Undo(undo, step) => {
                 let aftermath = Box::pin(self.aftermath(step.as_deref())).await?;
-                undone(aftermath, Box::pin(self.call(undo, aftermath))).await
+                match undone(aftermath, Box::pin(self.call(undo, aftermath))).await {
+                    // The erasure has taken back what the step did.
+                    Err(failure)
+                        if undo.undone_entity.is_some()
+                            && failure.error.code() == codes::ERASED =>
+                    {
+                        Ok(Value::Null)
+                    }
+                    ended => ended,
+                }
             }
             Work::Done(value) => Ok(value.clone()),
             Work::Nothing => Ok(Value::Null),
@@ -277,6 +286,9 @@ impl Attempts {
             .with_version(call.version.unwrap_or(1))
             .with_header(headers::SAGA_ID, self.saga.clone())
             .with_header(headers::CONVERSATION_ID, self.conversation_id.clone());
+        if let Some(entity_type) = &call.undone_entity {
+            options.headers.set(headers::UNDONE_ENTITY, entity_type.to_string());
+        }
         if let Some(undone) = undone.header() {
             options.headers.set(headers::UNDONE_STEP, undone);
         }

@@ -1,0 +1,138 @@
+//! The early answer of a saga, and a signal that races its deadline.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::FutureExt;
+use postrider::{
+    RunningService,
+    error::{SagaError, codes},
+    prelude::*,
+    store::{ItemChange, ItemQuery},
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+#[derive(Serialize, Deserialize, Saga)]
+#[saga("checkout", status = u32)]
+struct Checkout;
+
+#[derive(Serialize, Deserialize, Signal)]
+#[signal("paid")]
+struct Paid(u32);
+
+#[derive(Serialize, Deserialize, Task)]
+#[task("refund")]
+struct Refund(String);
+
+async fn checkout(saga: SagaOf<Checkout>, _: Checkout) -> Result<(), HandlerError> {
+    let slow_undo = |_| sleep(MINUTE / 4).map(Ok);
+    saga.run("hold", |_| sleep(MINUTE / 60).map(Ok)).undo_run(slow_undo).await?;
+    saga.set_status(&70);
+    let deadline = saga.now() + 10 * MINUTE;
+    loop {
+        tokio::select! {
+            (Paid(cents), reply) = saga.receive() => match cents {
+                70 => break,
+                _ => reply.refuse(HandlerError::rejected("WRONG", "the price is 70")),
+            },
+            () = saga.sleep_until(deadline) => return Err(HandlerError::rejected("UNPAID", "too late")),
+        }
+    }
+    saga.sleep(MINUTE).await;
+    Ok(())
+}
+
+type Refunds = Arc<Mutex<Vec<String>>>;
+
+async fn start(refunds: &Refunds) -> (Postrider, RunningService) {
+    async fn refund(State(refunds): State<Refunds>, Refund(payment): Refund) -> anyhow::Result<()> {
+        refunds.lock().unwrap().push(payment);
+        Ok(())
+    }
+
+    let post = crate::entities::connect();
+    let shop = post.service("shop").state(Arc::clone(refunds)).saga_fn(checkout).task(refund);
+    (post, shop.start().await.unwrap())
+}
+
+async fn webhook(
+    post: &Postrider,
+    order: &str,
+    payment: &str,
+    cents: u32,
+) -> Result<bool, SagaError> {
+    let (_, refund) =
+        post.submit_on_commit(&Refund(payment.into()), SubmitOptions::default()).await.unwrap();
+    post.saga::<Checkout>(order).with_key(payment).signal_or_commit(&Paid(cents), refund).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_counts_only_while_the_saga_has_not_failed() -> anyhow::Result<()> {
+    let (post, _shop) = start(&Refunds::default()).await;
+    let [unpaid, paid] = ["1", "2"].map(|id| post.saga::<Checkout>(id));
+    for saga in [&unpaid, &paid] {
+        saga.start(&Checkout).await?;
+        assert_eq!(timeout(MINUTE / 50, saga.wait_for_status(|price| *price > 0)).await??, 70);
+    }
+    paid.signal(&Paid(70)).await?;
+    sleep(10 * MINUTE).await;
+    assert!(
+        matches!(unpaid.wait_for_status(|_| true).await, Err(SagaError::Failed(error)) if error.code() == "UNPAID")
+    );
+    assert_eq!(paid.wait_for_status(|_| true).await?, 70);
+    assert!(
+        matches!(paid.wait_for_status(|_| false).await, Err(SagaError::Refused(error)) if error.code() == codes::NO_REPLY)
+    );
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_payment_is_taken_or_refunded_once() -> anyhow::Result<()> {
+    let refunds = Refunds::default();
+    let (post, _shop) = start(&refunds).await;
+    assert!(webhook(&post, "1", "early", 70).await.is_err(), "the saga may still start");
+    for id in ["1", "2"] {
+        post.saga(id).start(&Checkout).await?;
+    }
+    let payments = [
+        ("1", "wrong", 7, false),
+        ("1", "first", 70, true),
+        ("1", "second", 70, false),
+        ("1", "after the end", 70, false),
+    ];
+    for (order, payment, cents, is_taken) in payments {
+        let (one, repeat) = tokio::join!(
+            webhook(&post, order, payment, cents),
+            webhook(&post, order, payment, cents)
+        );
+        assert_eq!([one?, repeat?], [is_taken; 2], "{payment}");
+    }
+    assert!(webhook(&post, "1", "first", 71).await.is_err(), "the key has another value");
+    assert!(
+        post.saga::<Checkout>("1").status().await?.failing.is_none(),
+        "the refund has solved the problem"
+    );
+
+    sleep(9 * MINUTE + MINUTE / 10).await;
+    assert!(timeout(MINUTE / 60, webhook(&post, "2", "during the undo", 70)).await.is_err());
+    sleep(MINUTE).await;
+    assert!(post.saga::<Checkout>("2").status().await?.failing.is_some(), "no one has refunded it");
+    assert!(!webhook(&post, "2", "during the undo", 70).await?);
+    assert!(post.saga::<Checkout>("2").status().await?.failing.is_none());
+
+    // As after the week for which a saga remembers the keys of its signals.
+    for receipt in post.store()?.items(&ItemQuery::new("postrider.saga_receipt", 100)).await? {
+        if !receipt.key.starts_with("settled/") {
+            post.commit(
+                Changes::new().item(ItemChange::delete("postrider.saga_receipt", receipt.key)),
+            )
+            .await?;
+        }
+    }
+    assert!(webhook(&post, "1", "first", 70).await?);
+    sleep(MINUTE).await;
+    assert_eq!(*refunds.lock().unwrap(), ["wrong", "second", "after the end", "during the undo"]);
+    Ok(())
+}
