@@ -1,11 +1,13 @@
 //! The examples with RabbitMQ, PostgreSQL and NATS.
 
+mod booking;
 mod brokers;
 mod cloud_events;
 mod command_bus;
 #[path = "../common/mod.rs"]
 mod common;
 mod cqrs;
+mod drills;
 mod nats;
 mod outbox_crashes;
 mod postgres;

@@ -1,4 +1,4 @@
-//! Operates `postrider console` in headless Chromium, through `chromedriver`.
+//! Operates `postrider console` in headless Chromium.
 
 use std::{env, fs, path::Path, process::Command};
 
@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use crate::drills::{
+    chromium::Chromium,
     nginx::{HOST, Nginx},
     process::Process,
     wait::{promptly, until, with_all},
@@ -18,11 +19,13 @@ const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 pub(crate) const READ_TOKEN: &str = "a-token-for-reading";
 
 pub(crate) struct Browser {
-    agent: ureq::Agent,
-    session: String,
-    _driver: Process,
+    window: Chromium,
     _console: Process,
     nginx: Nginx,
+}
+
+fn url(nginx: &Nginx, page: &str) -> String {
+    format!("https://{HOST}:{}/postrider/{page}", nginx.address.port())
 }
 
 impl Browser {
@@ -43,66 +46,30 @@ impl Browser {
             let (console, query) =
                 link.trim_start_matches("http://").split_once("/postrider/").expect("a link");
             let nginx = Nginx::start(console);
-            let names =
-                format!("--host-resolver-rules=MAP {HOST} {}, MAP * ~NOTFOUND", nginx.address.ip());
-            let mut driver = Command::new("chromedriver");
-            driver.arg("--port=0");
-            let (_driver, port) = Process::start(driver, "started successfully");
-            let session = format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
-            let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
-            let mut browser =
-                Self { agent: config.build().into(), session, _driver, _console, nginx };
-            // The sandbox does not start as root.
-            let arguments = "--headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
-                             --disable-background-networking --window-size=1280,900";
-            let options = json!({ "args": arguments.split_whitespace().chain([&*names]).collect::<Vec<_>>() });
-            let wanted = json!({ "acceptInsecureCerts": true, "goog:chromeOptions": options });
-            let wanted = json!({ "capabilities": { "alwaysMatch": wanted } });
-            let created = browser.post("", &wanted).unwrap();
-            browser.session += &format!("/{}", created["sessionId"].as_str().unwrap());
-            browser.post("/url", &json!({ "url": browser.url(query) })).unwrap();
-            browser
+            let names = format!("MAP {HOST} {}, MAP * ~NOTFOUND", nginx.address.ip());
+            Self { window: Chromium::open(&names, &url(&nginx, query)), _console, nginx }
         })
     }
 
-    fn url(&self, page: &str) -> String {
-        format!("https://{HOST}:{}/postrider/{page}", self.nginx.address.port())
-    }
-
     pub(crate) async fn follow_link_from_a_chat(&self, page: &str) {
-        let chat = format!("data:text/html,<main><a href='{}'>Look</a></main>", self.url(page));
-        block_in_place(|| self.post("/url", &json!({ "url": chat }))).unwrap();
+        let chat =
+            format!("data:text/html,<main><a href='{}'>Look</a></main>", url(&self.nginx, page));
+        block_in_place(|| self.window.post("/url", &json!({ "url": chat }))).unwrap();
         self.click("Look").await;
     }
 
-    fn post(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let request = self.agent.post(format!("{}{path}", self.session));
-        let mut response = request.content_type("application/json").send(body.to_string()).unwrap();
-        let mut answer: Value = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
-        if response.status().is_success() {
-            Ok(answer["value"].take())
-        } else {
-            Err(answer.to_string())
-        }
-    }
-
-    fn script(&self, script: &str) -> String {
-        let body = json!({ "script": script, "args": [] });
-        let result = block_in_place(|| self.post("/execute/sync", &body));
-        result.map_or_else(|error| error, |text| text.as_str().unwrap_or_default().to_owned())
-    }
-
     fn text(&self) -> String {
-        self.script("return document.querySelector('main').innerText")
+        self.window.script("return document.querySelector('main').innerText")
     }
 
     /// Repeats the actions if the page is not ready, or replaces the element meanwhile.
     async fn act(&self, xpath: &str, actions: &[(&str, Value)]) {
         let attempt = || {
-            let found = self.post("/element", &json!({ "using": "xpath", "value": xpath }))?;
+            let found =
+                self.window.post("/element", &json!({ "using": "xpath", "value": xpath }))?;
             let element = found[ELEMENT].as_str().expect("an ID");
             let act = |(action, body): &(&str, Value)| {
-                self.post(&format!("/element/{element}/{action}"), body).map(drop)
+                self.window.post(&format!("/element/{element}/{action}"), body).map(drop)
             };
             actions.iter().try_for_each(act)
         };
@@ -131,31 +98,32 @@ impl Browser {
     /// Replaces a text in the page's text area, by typing.
     pub(crate) async fn edit(&self, old: &str, new: &str) {
         let value = "return document.querySelector('textarea').value";
-        let text = until(async || with_all(self.script(value), &[old])).await.replace(old, new);
+        let text =
+            until(async || with_all(self.window.script(value), &[old])).await.replace(old, new);
         self.act("//textarea", &[("clear", json!({})), ("value", json!({ "text": text }))]).await;
     }
 
     /// Waits until the page's text area is visible, and has this text.
     pub(crate) async fn has_draft(&self, text: &str) {
         let value = "const area = document.querySelector('textarea'); return area?.checkVisibility() ? area.value : ''";
-        until(async || with_all(self.script(value), &[text])).await;
+        until(async || with_all(self.window.script(value), &[text])).await;
     }
 
     /// Presses the browser's own button.
     pub(crate) fn go_back(&self) {
-        block_in_place(|| self.post("/back", &json!({}))).unwrap();
+        block_in_place(|| self.window.post("/back", &json!({}))).unwrap();
     }
 
     /// Waits until the browser has held back a form with this message.
     pub(crate) async fn refuses_input(&self, text: &str) {
         let message =
             "return document.querySelector('main :is(input, textarea):invalid').validationMessage";
-        until(async || with_all(self.script(message), &[text])).await;
+        until(async || with_all(self.window.script(message), &[text])).await;
     }
 
     pub(crate) fn offers(&self, button: &str) -> bool {
         let visible = "return [...document.querySelectorAll('main button')].filter((it) => it.checkVisibility()).map((it) => it.innerText).join('|')";
-        self.script(visible).split('|').any(|it| it == button)
+        self.window.script(visible).split('|').any(|it| it == button)
     }
 
     pub(crate) async fn fill(&self, field: &str, text: &str) {
@@ -185,8 +153,8 @@ impl Browser {
     pub(crate) async fn shows_page(&self, name: &str, texts: &[&str]) -> String {
         let seen = self.shows(texts).await;
         if let Some(folder) = env::var_os("POSTRIDER_DRILL_SCREENSHOTS") {
-            let url = format!("{}/screenshot", self.session);
-            let mut response = block_in_place(|| self.agent.get(url).call()).unwrap();
+            let url = format!("{}/screenshot", self.window.session);
+            let mut response = block_in_place(|| self.window.agent.get(url).call()).unwrap();
             let answer: Value = serde_json::from_reader(response.body_mut().as_reader()).unwrap();
             let image = BASE64_STANDARD.decode(answer["value"].as_str().unwrap()).unwrap();
             fs::write(Path::new(&folder).join(format!("{name}.png")), image).unwrap();
@@ -201,7 +169,8 @@ impl Browser {
             return `${{green}} green: ${{document.querySelector('#problems').innerText}}`"
         );
         let seen =
-            promptly(&format!("{texts:?}"), async || with_all(self.script(&script), texts)).await;
+            promptly(&format!("{texts:?}"), async || with_all(self.window.script(&script), texts))
+                .await;
         assert!(seen.starts_with("0 green"), "{seen}");
     }
 
@@ -209,15 +178,8 @@ impl Browser {
         let script =
             "return document.querySelector('#healthy') ? 'healthy' : document.body.innerText";
         promptly("no problem", async || {
-            Some(self.script(script)).filter(|it| it != "healthy").map_or(Ok(()), Err)
+            Some(self.window.script(script)).filter(|it| it != "healthy").map_or(Ok(()), Err)
         })
         .await;
-    }
-}
-
-impl Drop for Browser {
-    /// Chromium would outlive its driver.
-    fn drop(&mut self) {
-        let _ended = self.agent.delete(&self.session).call();
     }
 }

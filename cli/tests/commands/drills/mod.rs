@@ -6,6 +6,7 @@
 
 mod billing;
 mod browser;
+mod chromium;
 mod command_line;
 mod leftovers;
 mod nginx;
