@@ -8,9 +8,7 @@ use std::{
 use futures_util::{StreamExt, future::join_all};
 use postrider::{
     Aggregate, Entity, Index, Indexes, Projection, Recorded, RpcError, Unique, ViewRow,
-    error::{SagaError, codes},
-    prelude::*,
-    store::ItemQuery,
+    error::codes, prelude::*, store::ItemQuery,
 };
 use postrider_testkit::{
     event_sourcing::given,
@@ -144,16 +142,11 @@ async fn visit(site: &Site, post: &Postrider, number: u64) -> (Vec<String>, Opti
     assert_eq!(insist(async || saga.wait_for_status(|_| true).await).await, PRICE);
     sleep(SECOND * ((number + site.seed()) % 4) as u32).await;
     let refund = format!("refund {number}");
-    let is_taken = insist(async || {
-        let (_, changes) = post
-            .submit_on_commit(&Note(refund.clone()), SubmitOptions::default())
-            .await
-            .map_err(|error| error.to_string())?;
-        saga.signal_or_commit(&Paid, changes).await.map_err(|error: SagaError| error.to_string())
-    })
-    .await;
+    let (_, changes) =
+        post.submit_on_commit(&Note(refund.clone()), SubmitOptions::default()).await.unwrap();
+    insist(async || saga.signal_or_commit(&Paid, changes.clone()).await).await;
+    let is_taken = insist(async || saga.result().await).await;
     note(if is_taken { PAID } else { REFUNDED });
-    assert_eq!(insist(async || saga.result().await).await, is_taken, "wrong payment of {number}");
     let is_erased = number < 2;
     if is_erased {
         insist(async || post.entities::<Customer>()?.erase(&id, Changes::new()).await).await;
@@ -187,7 +180,8 @@ async fn scenario(site: Site) {
         let visits = join_all((0..CUSTOMERS).map(|number| Box::pin(visit(&site, &post, number))));
         let (visits, ()) = tokio::join!(biased; visits, rebuild);
         site.settle().await;
-        sleep(5 * SECOND).await;
+        // A fallback waits for at most its lease, or its pause.
+        sleep(60 * SECOND).await;
         visits
     };
     let (expected, emails): (Vec<_>, Vec<_>) = tokio::select! {

@@ -112,6 +112,12 @@ async fn shows_the_events_of_an_entity_with_their_origins() {
     let events = parse(&tool("entities show account 7 --json"));
     assert_eq!(events[0]["origin"]["message_type"], "book");
     assert_eq!((&events[1]["data"], &events[1]["origin"]), (&json!({"cents": -20}), &Value::Null));
+    let reserve = |account: &mut Entity<Account>| {
+        account.on_commit().reserve(&postrider::Unique::new("iban"), &7);
+        Ok::<_, postrider::Error>(())
+    };
+    post.entities().unwrap().update("7", reserve).await.unwrap();
+    assert!(tool("entities show account 7").ends_with("It holds these unique values: iban\n"));
     assert!(fail(1, &with_store("entities show account 8", &url)).contains("has no events"));
 }
 

@@ -1,6 +1,8 @@
 //! The origins of events, and the rows and versions of projections.
 
-use postrider::{Aggregate, Entity, Projection, Recorded, ViewRow, prelude::*, store::EventRecord};
+use postrider::{
+    Aggregate, Entity, Projection, Recorded, Unique, ViewRow, prelude::*, store::EventRecord,
+};
 use postrider_console::Console;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +46,7 @@ async fn start() -> (Postrider, Site) {
 async fn open(post: &Postrider, id: u32) {
     let mut account = Entity::<Account>::new(id.to_string());
     account.record(Named("<b>savings".to_owned()));
+    account.on_commit().reserve(&Unique::new("number"), &id);
     post.entities::<Account>().unwrap().save(&mut account).await.unwrap();
 }
 
@@ -61,6 +64,7 @@ async fn shows_the_origin_of_an_event() {
     open(&post.with_metadata(&"<i>teller").unwrap(), 7).await;
     let page = site.get("/events?stream=account/7").await;
     page.assert_has("Metadata \"<i>teller\"");
+    page.assert_has("It holds these unique values: number");
     assert!(!page.body.contains("<i>") && !page.body.contains("Caused by"), "{}", page.body);
 }
 

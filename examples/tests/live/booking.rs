@@ -70,15 +70,16 @@ async fn sells_a_seat(database: Option<&str>) {
     assert!(block_in_place(|| events.next()).unwrap().contains("[1,2,3,4"));
 
     let order = json!({ "show": show, "seat": 3 }).to_string();
-    assert_eq!(shop.send("PUT", "/orders/1", &order), r#"{"Due":70}"#);
+    assert_eq!(shop.send("PUT", "/orders/1", &order), "70");
     assert!(block_in_place(|| events.next()).unwrap().contains("[1,2,4"));
     assert!(shop.send("PUT", "/orders/2", &order).contains("SOLD"));
-    for (payment, end) in [("a", "paid"), ("a", "paid"), ("b", "refunded")] {
+    for payment in ["a", "a", "b"] {
         assert_eq!(
             shop.send("POST", "/orders/1/payments", &json!({ "payment": payment }).to_string()),
-            end
+            ""
         );
     }
+    assert_eq!(shop.send("GET", "/orders/1", ""), "");
     shop.prints(r#"refunding the payment "b""#).await;
 
     let id = rustix::process::Pid::from_raw(shop.process.id().unwrap().cast_signed()).unwrap();

@@ -94,3 +94,5 @@ pub const SIGNAL_UNREAD: &str = "SIGNAL_UNREAD";
 
 /// Another entity holds the [unique value](crate::event_sourcing::Unique) that a decision has reserved.
 pub const TAKEN: &str = "TAKEN";
+/// A decision has sent a task or a saga with an ID that another one has.
+pub const ID_IN_USE: &str = "ID_IN_USE";

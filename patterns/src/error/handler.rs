@@ -5,8 +5,8 @@ use std::{borrow::Cow, error::Error, fmt, io, iter::successors, ops::Deref, time
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DomainError, EarlierRuns, ErrorClass, PublishError, RpcError, SagaEnded, SagaError,
-    StreamError, Taken, class_of, codes,
+    DomainError, EarlierRuns, ErrorClass, PublishError, RefusedEffect, RpcError, SagaEnded,
+    SagaError, StreamError, class_of, codes,
     domain::Detail,
     fault::{Fault, INTERNAL_REPLY, OUTAGE_REPLY, SEE_LOG},
     source::Source,
@@ -512,8 +512,10 @@ impl HandlerError {
             return Some(Self { is_postponed: false, is_outage: false, ..error.clone() });
         }
         if let Some(error) = error_of_transport_or_store(error) {
-            if let Some(taken) = error.source().and_then(<dyn Error>::downcast_ref::<Taken>) {
-                return Some(Self::rejected(taken.code, taken.to_string()));
+            if let Some(refused) =
+                error.source().and_then(<dyn Error>::downcast_ref::<RefusedEffect>)
+            {
+                return Some(Self::rejected(refused.code, refused.to_string()));
             }
             let failed = new(class_of(error)).blaming(Fault::of(error));
             let has_ended = error.source().is_some_and(<dyn Error>::is::<SagaEnded>);

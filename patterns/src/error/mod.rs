@@ -43,12 +43,12 @@ mod fault;
 mod handler;
 mod http;
 mod publish;
+mod refused;
 mod rpc;
 mod saga;
 mod source;
 mod stream;
 pub mod stream_codes;
-mod taken;
 pub(crate) mod task;
 mod text;
 
@@ -56,8 +56,8 @@ pub(crate) use self::{
     answer::is_answer,
     earlier_runs::EarlierRuns,
     fault::{CALL_NODE_DOWN, CALL_NOT_SENT, CALL_REJECTED, class_of},
+    refused::RefusedEffect,
     saga::SagaEnded,
-    taken::Taken,
     text::{shorten, truncate},
 };
 pub use self::{

@@ -6,7 +6,10 @@ use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 
 use super::{Aggregate, Entity, Repository, unique::Claims};
-use crate::store::Changes;
+use crate::{
+    error::{RefusedEffect, codes},
+    store::Changes,
+};
 
 type Shared = Arc<dyn Any + Send + Sync>;
 
@@ -83,7 +86,13 @@ impl<A: Aggregate> Repository<A> {
                 let why = "this repository cannot send the messages of a decision; use `Postrider::entities`";
                 return Err(Error::new(ErrorKind::Invalid, "save", why));
             };
-            changes = changes.and(sending.await?);
+            // Nothing was committed yet, so a conflict is no race.
+            changes = changes.and(sending.await.map_err(|error| match error.kind() {
+                ErrorKind::Conflict => {
+                    RefusedEffect::error(codes::ID_IN_USE, error.message().to_owned())
+                }
+                _ => error,
+            })?);
         }
         Ok(changes)
     }

@@ -77,10 +77,10 @@ impl<A: Aggregate> Entity<A> {
 
     /// Returns the time of the decision, to the microsecond. It is virtual in tests on virtual time.
     ///
-    /// It stays the same until the entity is saved, and later events of the decision have it as their time. A decision that runs again
+    /// It stays the same until the entity is saved, and is the time of the decision's last event and of all later ones. A decision that runs again
     /// after a conflict gets a new one.
     pub fn now(&self) -> DateTime<Utc> {
-        *self.now.get_or_init(|| self.clock())
+        *self.now.get_or_init(|| self.stamps.last().map_or_else(|| self.clock(), |(_, time)| *time))
     }
 
     /// For the testkit: sets the result of [`now`](Self::now).

@@ -27,6 +27,8 @@ use crate::{
 /// The number of events that are read at once.
 pub(super) const PAGE: usize = 1_000;
 
+const OUTDATED: &str = "another writer has saved events of this entity first; load it again";
+
 /// Loads and saves the entities of one type. Clones are cheap.
 ///
 /// Prefer `Postrider::entities` to create one.
@@ -360,8 +362,15 @@ impl<A: Aggregate> Repository<A> {
             entity.end_decision();
             return Ok(());
         }
-        let changes = self.save_on_commit(entity).await?;
-        self.commit(entity, changes).await
+        match self.save_on_commit(entity).await {
+            // An earlier attempt may have saved it.
+            Err(error)
+                if error.kind() == ErrorKind::Conflict && !entity.uncommitted().is_empty() =>
+            {
+                self.check_conflict(entity, error).await.map(|()| entity.mark_saved())
+            }
+            changes => self.commit(entity, changes?).await,
+        }
     }
 
     /// Returns the changes that [`save`](Self::save) would commit, for a transaction with other entities or your own
@@ -394,8 +403,8 @@ impl<A: Aggregate> Repository<A> {
     /// # Errors
     ///
     /// - those of `changes`, and of the methods `…_on_commit` of the client
-    /// - [`Rejected`](ErrorKind::Rejected) if another entity holds a unique value. As a [`HandlerError`], it has the code
-    ///   [`TAKEN`](crate::error::codes::TAKEN)
+    /// - [`Rejected`](ErrorKind::Rejected) if another entity holds a unique value, or a chosen ID is in use. As a [`HandlerError`], it has
+    ///   the code [`TAKEN`](crate::error::codes::TAKEN) or [`ID_IN_USE`](crate::error::codes::ID_IN_USE)
     pub async fn save_on_commit(&self, entity: &Entity<A>) -> Result<Changes> {
         self.all_changes(entity, None).await
     }
@@ -404,7 +413,15 @@ impl<A: Aggregate> Repository<A> {
         let changes = self.changes_caused_by(entity, cause)?;
         let Some(effects) = &entity.effects else { return Ok(changes) };
         // Boxed, because this future is part of that of each command.
-        Ok(changes.and(Box::pin(self.effect_changes(entity, effects)).await?))
+        match Box::pin(self.effect_changes(entity, effects)).await {
+            // On its current state, the decision may not have this effect.
+            Err(error)
+                if error.kind() == ErrorKind::Rejected && self.has_changed(entity).await? =>
+            {
+                Err(Error::new(ErrorKind::Conflict, "save", OUTDATED))
+            }
+            effects => Ok(changes.and(effects?)),
+        }
     }
 
     fn changes_caused_by(&self, entity: &Entity<A>, cause: Option<&Context>) -> Result<Changes> {
@@ -484,8 +501,7 @@ impl<A: Aggregate> Repository<A> {
         if actual == expected {
             return Err(conflict);
         }
-        let reason = "another writer has saved events of this entity first; load it again";
-        Err(Error::new(ErrorKind::Conflict, "save", reason)
+        Err(Error::new(ErrorKind::Conflict, "save", OUTDATED)
             .with_context("stream", stream)
             .with_source(ConcurrencyError { expected, actual }))
     }

@@ -17,7 +17,7 @@ use super::{Aggregate, Entity, IndexValue, Repository};
 use crate::sealed::{Keyring, Opened, Sealed};
 use crate::{
     background::repeat_on_conflict,
-    error::{Taken, codes},
+    error::{RefusedEffect, codes},
     message::derived_id,
     store::{Changes, Reservation, Store, kinds::ERASURE},
 };
@@ -231,12 +231,7 @@ impl<A: Aggregate> Repository<A> {
             };
             for other in former.iter().chain(&plain).filter(|it| it.stream != stream) {
                 if !self.is_void(other).await? {
-                    let error = Error::new(
-                        ErrorKind::Rejected,
-                        "reserve",
-                        "another entity holds the value",
-                    );
-                    return Err(error.with_source(Taken { name, code }).with_outage_mark(false));
+                    return Err(RefusedEffect::error(code, format!("this {name} is taken")));
                 }
             }
             let (name, stream, holder) = (name.to_owned(), stream.clone(), entity.id().to_owned());

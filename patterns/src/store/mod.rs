@@ -39,6 +39,7 @@
 mod admission;
 mod changes;
 mod clock;
+mod deferred;
 mod duty;
 mod envelope;
 mod event;
@@ -112,6 +113,7 @@ pub(crate) use self::{
     admission::{Use, admit},
     changes::BATCH,
     clock::{is_ahead, with_clock_of},
+    deferred::Deferred,
     duty::{Alarms, Board, Duty, Known, Next, Reporter, Trouble, known},
     envelope::{decode, decode_envelope, encode},
     finder::{Entry, Finder, MAX_SORTED, Range},

@@ -39,11 +39,14 @@ impl<A: Aggregate> OnCommit<'_, A> {
         self.submit_with(task, SubmitOptions::default());
     }
 
-    /// Submits a task with a time, an ID or other options.
+    /// Submits a task with a time, an ID or other options. If a stored task has that ID, the command is rejected with `ID_IN_USE`.
     pub fn submit_with<T: Task>(self, task: T, options: SubmitOptions) {
         self.0.add_effect(("task", ""), task, move |post: Postrider, task: Arc<T>| {
             let options = options.clone();
-            Box::pin(async move { changes_of(post.submit_on_commit(&*task, options).await) })
+            Box::pin(async move {
+                check_id(&post, &options).await?;
+                changes_of(post.submit_on_commit(&*task, options).await)
+            })
         });
     }
 
@@ -67,13 +70,15 @@ impl<A: Aggregate> OnCommit<'_, A> {
             move |post: Postrider, command: Arc<C>| {
                 let (id, options) = (id.clone(), options.clone());
                 Box::pin(async move {
+                    check_id(&post, &options).await?;
                     changes_of(post.send_kept_on_commit(&id, &*command, options).await)
                 })
             },
         );
     }
 
-    /// Starts a saga, unless it was started before. If its ID belongs to a saga with another input, the command fails with a conflict.
+    /// Starts a saga, unless it was started before, even if it has failed since. If its ID belongs to a saga with another input, the
+    /// command is rejected with `ID_IN_USE`.
     pub fn start_saga<I: SagaInput>(self, id: impl Into<SagaId<I>>, input: I) {
         let id = id.into().as_str().to_owned();
         self.0.add_effect(("saga", &id.clone()), input, move |post: Postrider, input: Arc<I>| {
@@ -93,6 +98,19 @@ impl<A: Aggregate> OnCommit<'_, A> {
     pub fn release<V: UniqueValue>(self, unique: &Unique<A, V>) {
         self.0.claim(unique, None);
     }
+}
+
+/// The commit would report a used ID as a conflict, which the decision would repeat in vain.
+async fn check_id(post: &Postrider, options: &SubmitOptions) -> Result<()> {
+    let Some(id) = &options.id else { return Ok(()) };
+    if post.tasks().await?.get(&id.clone().into()).await?.is_some() {
+        return Err(Error::new(
+            ErrorKind::Conflict,
+            "submit",
+            format!("a stored task has the ID '{id}' already"),
+        ));
+    }
+    Ok(())
 }
 
 fn changes_of<I>(prepared: Result<(I, Changes), PublishError>) -> Result<Changes> {

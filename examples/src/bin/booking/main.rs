@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use postrider::{core::Env, event_sourcing::Found, prelude::*, sealed::Keys};
 use tokio::net::TcpListener;
 
-use crate::shop::{BY_CITY, Checkout, Offer, Paid, Refund, Register, Scheduled, Stage};
+use crate::shop::{BY_CITY, Checkout, Offer, Paid, Refund, Register, Scheduled};
 
 async fn sign_up(
     post: Postrider,
@@ -44,12 +44,12 @@ async fn seats(
     Ok(Sse::new(events).keep_alive(sse::KeepAlive::default()))
 }
 
-/// Answers as soon as the seat is held. The saga goes on.
+/// Answers with the price as soon as the seat is held. The saga goes on.
 async fn order(
     post: Postrider,
     Path(id): Path<String>,
     Json(checkout): Json<Checkout>,
-) -> Result<Json<Stage>, HandlerError> {
+) -> Result<Json<u32>, HandlerError> {
     let saga = post.saga(id);
     saga.start(&checkout).await?;
     Ok(Json(saga.wait_for_status(|_| true).await?))
@@ -60,11 +60,15 @@ async fn payment(
     post: Postrider,
     Path(order): Path<String>,
     Json(paid): Json<Paid>,
-) -> Result<&'static str, HandlerError> {
+) -> Result<(), HandlerError> {
     let refund = Refund { payment: paid.payment.clone() };
     let (_, refund) = post.submit_on_commit(&refund, SubmitOptions::default()).await?;
     let saga = post.saga::<Checkout>(order).with_key(&paid.payment);
-    Ok(if saga.signal_or_commit(&paid, refund).await? { "paid" } else { "refunded" })
+    Ok(saga.signal_or_commit(&paid, refund).await?)
+}
+
+async fn outcome(post: Postrider, Path(order): Path<String>) -> Result<(), HandlerError> {
+    Ok(post.saga::<Checkout>(order).result().await?)
 }
 
 /// A real service gets its root keys with its other secrets.
@@ -95,7 +99,7 @@ async fn main() -> anyhow::Result<()> {
         .route("/customers/{id}", put(sign_up))
         .route("/cities/{city}/shows", get(shows))
         .route("/shows/{id}/seats", get(seats))
-        .route("/orders/{id}", put(order))
+        .route("/orders/{id}", put(order).get(outcome))
         .route("/orders/{id}/payments", post(payment))
         .with_state(client.clone());
     shop::service(&client).http(listener, routes).run_until_signal().await?;

@@ -35,6 +35,9 @@ impl Aggregate for Customer {
 const EMAIL: Unique<Customer, Sealed<String>> = Unique::new("email");
 
 fn register(customer: &mut Entity<Customer>, command: &Register) -> Result<(), HandlerError> {
+    if customer.version() > 0 {
+        return Err(HandlerError::rejected("EXISTS", "you have signed up already"));
+    }
     customer.record(Registered(command.email.clone()));
     customer.on_commit().reserve(&EMAIL, &command.email);
     customer.on_commit().submit(Registered(command.email.clone()));
@@ -136,16 +139,10 @@ fn free(offer: &mut Entity<Offer>, &Free(seat): &Free) -> Result<(), HandlerErro
 }
 
 #[derive(Serialize, Deserialize, Saga)]
-#[saga("checkout", signals = [Paid], status = Stage)]
+#[saga("checkout", signals = [Paid], status = u32)]
 pub(crate) struct Checkout {
     show: String,
     seat: u8,
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Stage {
-    Due(u32),
-    Paid,
 }
 
 #[derive(Serialize, Deserialize, Signal)]
@@ -156,12 +153,11 @@ pub(crate) struct Paid {
 
 async fn checkout(saga: SagaOf<Checkout>, order: Checkout) -> Result<(), HandlerError> {
     let price = saga.command(&order.show, &Hold(order.seat)).undo(&Free(order.seat)).await?;
-    saga.set_status(&Stage::Due(price));
+    saga.set_status(&price);
     tokio::select! {
-        (Paid { .. }, _) = saga.receive() => saga.set_status(&Stage::Paid),
-        () = saga.sleep(Duration::from_secs(60)) => return Err(HandlerError::rejected("UNPAID", "no payment came in time")),
+        (Paid { .. }, _) = saga.receive() => Ok(()),
+        () = saga.sleep(Duration::from_secs(60)) => Err(HandlerError::rejected("UNPAID", "no payment came in time")),
     }
-    Ok(())
 }
 
 #[derive(Serialize, Deserialize, Task)]

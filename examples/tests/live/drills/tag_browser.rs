@@ -32,5 +32,5 @@ async fn the_seat_of_a_second_buyer_disappears() {
     shows(&first, SEATS, "1 2 4 5 6 7 8").await;
     shows(&second, MESSAGE, "Seat 3 is yours for a minute. Pay 70").await;
     second.script("document.querySelector('output button').click()");
-    shows(&second, MESSAGE, "Seat 3: paid.").await;
+    shows(&second, MESSAGE, "Seat 3 is paid.").await;
 }

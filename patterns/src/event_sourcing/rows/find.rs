@@ -114,7 +114,7 @@ impl<R: ViewRow, O: IndexValue> Find<R, O> {
     /// Continues after the page that had this [cursor](Found::next). `None` or an empty text selects the first page.
     ///
     /// A cursor is a position, and no snapshot: a row whose order changes between two pages can be missed or repeated. It stays valid
-    /// after a rebuild, and for another version of the rows with the same index.
+    /// after a rebuild. Another [version](ViewRow::VERSION) of the rows refuses it, because its order may differ.
     pub fn after(mut self, cursor: Option<&str>) -> Self {
         cursor.unwrap_or_default().clone_into(&mut self.cursor);
         self
@@ -124,7 +124,7 @@ impl<R: ViewRow, O: IndexValue> Find<R, O> {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] if the cursor belongs to another index, group or direction, or if [`ViewRow::INDEXES`] lacks the index
+    /// - [`ErrorKind::Invalid`] if the cursor belongs to another index, group, direction or version, or if [`ViewRow::INDEXES`] lacks the index
     /// - those of [`Rows::list`]
     pub async fn take(self, max: u64) -> Result<Found<R>> {
         let query = self.rows.view.page_query(1, max)?;
@@ -136,7 +136,8 @@ impl<R: ViewRow, O: IndexValue> Find<R, O> {
         search.to = self.to.iter().take(MAX_INDEX_KEY_BYTES + 1).copied().collect();
         search.is_descending = self.is_descending;
         if !self.cursor.is_empty() {
-            let why = "the cursor is damaged, or belongs to another index, group or direction";
+            let why =
+                "the cursor is damaged, or belongs to another index, group, direction or version";
             search.after = Some(self.position().ok_or_else(|| self.invalid(why))?);
         }
         if self.from >= self.to {
@@ -174,7 +175,7 @@ impl<R: ViewRow, O: IndexValue> Find<R, O> {
 
     fn check(&self) -> Vec<u8> {
         let direction = [u8::from(self.is_descending)];
-        let parts = [R::NAME.as_bytes(), self.index.as_bytes(), &self.group, &direction];
+        let parts = [self.rows.name().as_bytes(), self.index.as_bytes(), &self.group, &direction];
         derived_id(parts).as_bytes()[..CHECK_BYTES].to_vec()
     }
 

@@ -202,10 +202,13 @@ impl SagaClient {
     /// [`ErrorKind::Invalid`] if the saga has no such problem. Otherwise see [`SagaClient`].
     pub async fn dismiss(&self, saga_id: &str) -> Result<()> {
         let (item, info) = self.finished(saga_id).await?;
+        let unchanged = info.put(FINISHED, None).expect(Expected::Version(item.version));
         if self.with_failing(info).await?.failing.is_none() {
             return Err(refused(saga_id, "the saga has no unread signals that are a problem"));
         }
-        self.store.commit(dismissal(&item)?).await
+        // It conflicts if another signal has arrived, which the operator has not seen.
+        let changes = Changes::new().item(ItemChange { due: item.due, ..unchanged });
+        self.store.commit(changes.item(ItemChange::delete(FAILING_SAGA, saga_id))).await
     }
 
     /// Deletes a saga that has ended, with its journal and the results that its local steps have committed. Its ID can then start a new saga. Not cancellation safe.
@@ -292,12 +295,4 @@ impl SagaClient {
         }
         Ok(false)
     }
-}
-
-/// Returns the changes that end the problem of an ended saga. They conflict if another signal has arrived since `saga` was read.
-pub(super) fn dismissal(saga: &Item) -> Result<Changes> {
-    let unchanged =
-        SagaInfo::from_item(saga)?.put(FINISHED, None).expect(Expected::Version(saga.version));
-    let changes = Changes::new().item(ItemChange { due: saga.due, ..unchanged });
-    Ok(changes.item(ItemChange::delete(FAILING_SAGA, &*saga.key)))
 }

@@ -309,31 +309,24 @@ impl<I: SagaInput> SagaRef<I> {
         within_handler(self.handler.as_ref(), waiting).await
     }
 
-    /// Sends a signal, and commits `otherwise` if the saga does not take it. Use it for a payment that races a deadline, with the
-    /// task that refunds it. Returns whether the saga has taken the signal.
+    /// Sends a signal, and stores `otherwise` with it. Use it for a payment that races a deadline, with the task that refunds it.
     ///
-    /// It waits without a time limit until the saga has read the signal, has [refused](crate::saga::SignalReply::refuse) it, or has ended.
-    /// The signal needs a [key](Self::with_key). For 90 days, a repeat with that key has the same result, and no effect.
+    /// It returns as soon as both are stored. If the saga has ended, ends without reading the signal, or
+    /// [refuses](crate::saga::SignalReply::refuse) it, any instance with sagas commits `otherwise` within a minute. That can have tasks,
+    /// published events and kept commands.
     ///
-    /// After an error or a dropped future, call it again, as the sender of a webhook does. If no one does, and the saga ends without
-    /// reading a stored signal, that is a problem of the service.
+    /// The signal needs a [key](Self::with_key). For 90 days, a repeat with that key has no effect. So after an error or a dropped
+    /// future, call it again.
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] without a key, and [`ErrorKind::Conflict`] if the key was used for another value
+    /// - [`ErrorKind::Invalid`] without a key, or if `otherwise` depends on stored data, as the events of an entity do
+    /// - [`ErrorKind::Conflict`] if the key was used for another value
     /// - [`ErrorKind::NotFound`] if no saga has the ID, because it may still start
-    /// - [`SagaError::Stuck`] and [`SagaError::Other`], as for [`ask`](Self::ask)
-    pub async fn signal_or_commit<S: Signal>(
-        &self,
-        signal: &S,
-        otherwise: Changes,
-    ) -> Result<bool, SagaError> {
+    /// - the errors of the store
+    pub async fn signal_or_commit<S: Signal>(&self, signal: &S, otherwise: Changes) -> Result<()> {
         let (client, message) = (self.client()?, self.message(signal)?);
-        let settling = Box::pin(client.signal_or_commit(&message, otherwise));
-        within_handler(self.handler.as_ref(), settling).await.map_err(|error| match error {
-            SagaError::Other(error) => taken_id(error).into(),
-            other => other,
-        })
+        Box::pin(client.signal_or_commit(message, &otherwise)).await.map_err(taken_id)
     }
 
     /// Returns changes that send a signal if they are committed. They never conflict, and the limit on waiting signals does not

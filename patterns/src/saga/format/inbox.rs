@@ -6,6 +6,7 @@
 //! | key | message |
 //! |---|---|
 //! | `signal/SAGA/TIME` | a signal that has joined a commit |
+//! | `fallback/HASH` | what is committed if a saga does not take a signal |
 //! | `end/RUN/STEP/KIND` | the end of a child |
 //! | `recall/RUN/STEP` | the cancellation of a child |
 //! | `task/ID` | the wait for a task. Its worker commits `notice/ID` with the end |
@@ -19,8 +20,7 @@
 //! | `arrival/TOPIC/POSITION` | when an event was published. It outlives the event |
 //! | a hash of topic and message ID | the position of the event and its time, against a repeat |
 //! | `value/RECEIPT` | the fingerprint of the signal with this receipt |
-//! | `settled/HASH` | whether the saga has taken a signal of `signal_or_commit` |
-//! | `diverted/RECEIPT` | the fallback of this unread signal was committed |
+//! | `fallback/HASH` | the fingerprint of a signal that has or had a fallback, against a repeat |
 //! | `intake/QUEUE` | when the event was published that a subscription has last offered |
 
 use std::time::Duration;
@@ -43,7 +43,7 @@ use crate::{
     error::{HandlerError, codes},
     message::derived_id,
     store::{
-        Item, ItemChange, Tenant,
+        Deferred, Item, ItemChange, Tenant,
         kinds::{SAGA_MAIL, SAGA_RECEIPT},
     },
 };
@@ -67,6 +67,16 @@ pub(crate) enum InboxMessage {
     Watch(StepAddress, Watch),
     Wait(Wait),
     Event(KeptEvent),
+    Fallback(Box<Fallback>),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Fallback {
+    pub(crate) signal: SignalMessage,
+    pub(crate) changes: Deferred,
+    /// The ID of the saga that has the signal, and its receipt.
+    pub(crate) delivered: Option<(String, Uuid)>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

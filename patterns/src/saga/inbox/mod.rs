@@ -104,6 +104,12 @@ impl InboxDelivery {
                     }
                     events.push((item, event.until));
                 }
+                Ok(InboxMessage::Fallback(fallback)) => jobs.push(Box::pin(async move {
+                    self.client
+                        .advance_fallback(&item.key, item.version, *fallback)
+                        .await
+                        .map(|()| Vec::new())
+                })),
                 Err(error) => duty.unreadable(&item.key, &error),
             }
         }

@@ -240,7 +240,12 @@ where
                     "the secret of unique values is new",
                 )));
             }
-            let changes = entities.save_on_commit(&entity).await?;
+            let changes = match entities.save_on_commit(&entity).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => {
+                    return Ok(Attempt::Conflict(error.into()));
+                }
+                changes => changes?,
+            };
             let changes = post.completion().await?.reply(&reply)?.and(changes);
             match commit(post, transaction, changes, start).await {
                 Ok(()) => {

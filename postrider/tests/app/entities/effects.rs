@@ -54,6 +54,8 @@ async fn effects_are_committed_once_with_the_reply_or_not_at_all() -> anyhow::Re
     }
     assert_eq!(send("2", "Ben", -5, "rejected").await, Err("NO_MONEY".into()));
     assert_eq!(send("2", "Ann", 5, "taken").await, Err("NAME_TAKEN".into()));
+    post.saga("4").start(&Notice("another input".into(), 0)).await?;
+    assert_eq!(send("4", "Dan", 5, "used ID").await, Err("ID_IN_USE".into()));
     sleep(60 * SECOND).await;
 
     let accounts = post.entities::<Account>()?;
@@ -62,6 +64,14 @@ async fn effects_are_committed_once_with_the_reply_or_not_at_all() -> anyhow::Re
     assert!(post.saga::<Notice>("2").status().await.is_err());
     let time = accounts.history("1", 0, 1).await?[0].recorded.time.timestamp_micros();
     assert!(matches!(&mails.lock().unwrap()[..], [first, _] if *first == Notice("1".into(), time)));
+
+    let options = SubmitOptions::default().stored().with_id("once");
+    let submit = |account: &mut Entity<Account>| {
+        account.on_commit().submit_with(Notice(String::new(), 0), options.clone());
+        Ok::<_, HandlerError>(())
+    };
+    assert!(accounts.update("1", submit).await.is_ok());
+    assert_eq!(accounts.update("1", submit).await.unwrap_err().code(), "ID_IN_USE");
 
     let mut account = accounts.load("3").await?;
     open(&mut account, &Open("Cat".into(), 1)).map_err(HandlerError::into_std)?;

@@ -23,7 +23,7 @@ struct Checkout;
 struct Paid(u32);
 
 #[derive(Serialize, Deserialize, Task)]
-#[task("refund")]
+#[task("refund", stored)]
 struct Refund(String);
 
 async fn checkout(saga: SagaOf<Checkout>, _: Checkout) -> Result<(), HandlerError> {
@@ -62,7 +62,7 @@ async fn webhook(
     order: &str,
     payment: &str,
     cents: u32,
-) -> Result<bool, SagaError> {
+) -> postrider::Result<()> {
     let (_, refund) =
         post.submit_on_commit(&Refund(payment.into()), SubmitOptions::default()).await.unwrap();
     post.saga::<Checkout>(order).with_key(payment).signal_or_commit(&Paid(cents), refund).await
@@ -96,43 +96,37 @@ async fn each_payment_is_taken_or_refunded_once() -> anyhow::Result<()> {
     for id in ["1", "2"] {
         post.saga(id).start(&Checkout).await?;
     }
-    let payments = [
-        ("1", "wrong", 7, false),
-        ("1", "first", 70, true),
-        ("1", "second", 70, false),
-        ("1", "after the end", 70, false),
-    ];
-    for (order, payment, cents, is_taken) in payments {
-        let (one, repeat) = tokio::join!(
-            webhook(&post, order, payment, cents),
-            webhook(&post, order, payment, cents)
-        );
-        assert_eq!([one?, repeat?], [is_taken; 2], "{payment}");
+    // The saga refuses the first, takes the second, and ends without reading the others.
+    for (payment, cents) in [("wrong", 7), ("first", 70), ("second", 70), ("third", 70)] {
+        tokio::try_join!(biased; webhook(&post, "1", payment, cents), webhook(&post, "1", payment, cents))?;
     }
     assert!(webhook(&post, "1", "first", 71).await.is_err(), "the key has another value");
-    assert!(
-        post.saga::<Checkout>("1").status().await?.failing.is_none(),
-        "the refund has solved the problem"
-    );
-
-    sleep(9 * MINUTE + MINUTE / 10).await;
-    assert!(timeout(MINUTE / 60, webhook(&post, "2", "during the undo", 70)).await.is_err());
+    sleep(2 * MINUTE).await;
+    webhook(&post, "1", "after the end", 70).await?;
+    sleep(8 * MINUTE + MINUTE / 10).await;
+    webhook(&post, "2", "during the undo", 70).await?;
     sleep(MINUTE).await;
-    assert!(post.saga::<Checkout>("2").status().await?.failing.is_some(), "no one has refunded it");
-    assert!(!webhook(&post, "2", "during the undo", 70).await?);
-    assert!(post.saga::<Checkout>("2").status().await?.failing.is_none());
+    for id in ["1", "2"] {
+        assert!(
+            post.saga::<Checkout>(id).status().await?.failing.is_none(),
+            "a refund leaves no problem"
+        );
+    }
 
     // As after the week for which a saga remembers the keys of its signals.
-    for receipt in post.store()?.items(&ItemQuery::new("postrider.saga_receipt", 100)).await? {
-        if !receipt.key.starts_with("settled/") {
-            post.commit(
-                Changes::new().item(ItemChange::delete("postrider.saga_receipt", receipt.key)),
-            )
-            .await?;
+    let kind = "postrider.saga_receipt";
+    for receipt in post.store()?.items(&ItemQuery::new(kind, 100)).await? {
+        if !receipt.key.starts_with("fallback/") {
+            post.commit(Changes::new().item(ItemChange::delete(kind, receipt.key))).await?;
         }
     }
-    assert!(webhook(&post, "1", "first", 70).await?);
+    webhook(&post, "1", "first", 70).await?;
     sleep(MINUTE).await;
-    assert_eq!(*refunds.lock().unwrap(), ["wrong", "second", "after the end", "during the undo"]);
+    refunds.lock().unwrap().sort();
+    assert_eq!(
+        *refunds.lock().unwrap(),
+        ["after the end", "during the undo", "second", "third", "wrong"]
+    );
+    assert_eq!(post.store()?.count_items("postrider.saga_mail").await?, 0);
     Ok(())
 }

@@ -236,6 +236,12 @@ impl SagaInfo {
         self.inputs.insert(self.split_inputs().0.len(), signal);
     }
 
+    /// Returns whether it has had this unread signal.
+    pub(crate) fn remove_unread(&mut self, receipt: Uuid) -> bool {
+        let is_it = |input: &mut Input| matches!(input, Input::Request { receipt: own, .. } if *own == receipt);
+        self.inputs.extract_if(.., is_it).count() > 0
+    }
+
     /// Describes the signals that the saga has not read, if it has ended with any.
     #[must_use]
     pub fn missed_signals(&self) -> Option<String> {
