@@ -400,7 +400,7 @@ impl<'a> Attempts<'a> {
         let (queue, wait) = (&self.info.queue, self.rules.handler_wait);
         let reason = format!(
             "this instance has {}; they become dead letters unless another one takes them within {wait:?}",
-            brief(error.message())
+            brief(error.message().trim_start_matches("there is "))
         );
         let until = self.runner.env().deadline(2 * MAX_PASS_DELAY);
         let obstacle = Obstacle { queue: queue.to_string(), reason };

@@ -11,8 +11,9 @@ use crate::{
     background::Conflicts,
     consumer::Context,
     error::{ErrorClass, HandlerError, codes},
+    idempotency::erasure::step_mark,
     message::headers,
-    store::{EventQuery, check_entity_id},
+    store::{EventQuery, check_entity_id, kinds::IDEMPOTENCY_KEY},
 };
 
 /// A command in a line waits for another release for this fraction of the time in which its entity has stood still, within these limits.
@@ -96,19 +97,26 @@ impl<A: Aggregate> Repository<A> {
         }
     }
 
-    /// For `decide_in`: refuses an undo that would create the entity of its step again, which was erased in between.
+    /// For `decide_in`: refuses the events of an undo if the entity of its step was erased in between. Another one may have its ID now.
     ///
     /// The undo counts as done, unless it `has_other_effects`. Then only an operator knows whether those are still due.
     #[doc(hidden)]
-    pub fn check_undo(
+    pub async fn check_undo(
+        &self,
         context: &Context,
         entity: &Entity<A>,
         has_other_effects: bool,
     ) -> Result<(), HandlerError> {
         let undone =
             context.message().headers.get(headers::UNDONE_ENTITY).and_then(HeaderValue::as_text);
-        let creates = entity.saved_version() == 0 && entity.version() > 0;
-        if !creates || undone != Some(A::TYPE) || context.command()?.aggregate_id != entity.id() {
+        if entity.uncommitted().is_empty() || undone != Some(A::TYPE) {
+            return Ok(());
+        }
+        let command = context.command()?;
+        if command.aggregate_id != entity.id()
+            || (entity.saved_version() > 0
+                && self.store.item(IDEMPOTENCY_KEY, &step_mark(&command.id)).await?.is_none())
+        {
             return Ok(());
         }
         let code = if has_other_effects { codes::UNDO_IN_DOUBT } else { codes::ERASED };

@@ -1,6 +1,6 @@
 //! What a decision wants to commit beside its events. The crate `postrider` has the methods that add it, because sending needs its client.
 
-use std::{any::Any, sync::Arc};
+use std::{any::Any, collections::BTreeSet, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
@@ -8,7 +8,7 @@ use postrider_core::{Error, ErrorKind, Result};
 use super::{Aggregate, Entity, Repository, unique::Claims};
 use crate::{
     error::{RefusedEffect, codes},
-    store::Changes,
+    store::{Changes, Expected},
 };
 
 type Shared = Arc<dyn Any + Send + Sync>;
@@ -81,18 +81,26 @@ impl<A: Aggregate> Repository<A> {
         if !effects.claims.is_empty() {
             changes = self.reserve(entity, &effects.claims).await?;
         }
+        let mut new_items = BTreeSet::new();
         for send in &effects.senders {
             let Some(sending) = self.client.as_deref().and_then(|client| send(client)) else {
                 let why = "this repository cannot send the messages of a decision; use `Postrider::entities`";
                 return Err(Error::new(ErrorKind::Invalid, "save", why));
             };
             // Nothing was committed yet, so a conflict is no race.
-            changes = changes.and(sending.await.map_err(|error| match error.kind() {
+            let sent = sending.await.map_err(|error| match error.kind() {
                 ErrorKind::Conflict => {
                     RefusedEffect::error(codes::ID_IN_USE, error.message().to_owned())
                 }
                 _ => error,
-            })?);
+            })?;
+            for item in sent.items.iter().filter(|it| it.expected == Expected::Absent) {
+                if !new_items.insert((item.kind.clone(), item.key.clone())) {
+                    let why = format!("the decision uses the ID '{}' twice", item.key);
+                    return Err(RefusedEffect::error(codes::ID_IN_USE, why));
+                }
+            }
+            changes = changes.and(sent);
         }
         Ok(changes)
     }

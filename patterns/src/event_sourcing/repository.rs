@@ -336,7 +336,7 @@ impl<A: Aggregate> Repository<A> {
         reply: T,
     ) -> Result<T, HandlerError> {
         if !entity.is_unchanged() {
-            Self::check_undo(context, &entity, entity.effects.is_some())?;
+            self.check_undo(context, &entity, entity.effects.is_some()).await?;
             let changes = self.all_changes(&entity, Some(context)).await?;
             let recorded_reply = context.completion().await?.reply(&reply)?;
             self.commit(&mut entity, changes.and(recorded_reply)).await?;

@@ -1,12 +1,15 @@
 //! Blanks the stored replies of an erased entity. Their keys stay, so that a repeated command has no effect.
 
+use chrono::TimeDelta;
 use postrider_core::{HeaderValue, Result};
 use uuid::Uuid;
 
 use super::{StoredReply, stored_key};
 use crate::{
-    message::headers,
-    store::{Changes, IndexKey, IndexKeys, Range, Store, change_all, kinds::IDEMPOTENCY_KEY},
+    message::{derived_id, headers},
+    store::{
+        Changes, IndexKey, IndexKeys, ItemChange, Range, Store, change_all, kinds::IDEMPOTENCY_KEY,
+    },
 };
 
 /// In a stored reply: the hash of its entity.
@@ -14,6 +17,12 @@ pub(crate) const ENTITY: &str = "postrider-entity-hash";
 
 /// In a stored reply that was blanked.
 pub(crate) const ERASED: &str = "postrider-erased";
+
+/// In the stored reply to the step of a saga: its [`step_mark`].
+pub(crate) const STEP: &str = "postrider-step-mark";
+
+/// How long an undo learns that the entity of its step was erased.
+const MARK_TIME: TimeDelta = TimeDelta::days(366);
 
 const BY_ENTITY: usize = 0;
 
@@ -39,11 +48,23 @@ pub(super) fn index_keys(entity: Option<Uuid>) -> IndexKeys {
     entity.into_iter().fold(IndexKeys::default(), |keys, entity| keys.with(BY_ENTITY, entity))
 }
 
+/// Returns the key of the item that an erasure leaves for the step of a saga. The IDs of a step and its undo both begin with `RUN/STEP`.
+pub(crate) fn step_mark(command_id: &str) -> String {
+    let mut parts = command_id.split('/').map(str::as_bytes);
+    let (run, step) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+    derived_id([b"erased step".as_slice(), run, step]).to_string()
+}
+
 /// Not cancellation safe, but idempotent.
 pub(crate) async fn erase_replies(store: &dyn Store, entity: Uuid) -> Result<()> {
     let range = Range::new(IDEMPOTENCY_KEY, BY_ENTITY, IndexKey(entity.as_bytes().to_vec()));
     change_all(store, &range, &mut |item| {
-        Ok(Changes::new().item(stored_key::erasure(item, entity)?))
+        let (blanking, replies) = stored_key::erasure(item, entity)?;
+        let marks = replies.iter().filter_map(|reply| reply.headers.get(STEP)?.as_text());
+        let until = store.env().timestamp() + MARK_TIME;
+        let marks =
+            marks.map(|key| ItemChange::put(IDEMPOTENCY_KEY, key, Vec::new()).due_at(until));
+        Ok(marks.fold(Changes::new().item(blanking), Changes::item))
     })
     .await
 }

@@ -1,6 +1,6 @@
 //! The item of an idempotency key. It has a state for each tenant that has used the key, which is usually one.
 
-use std::{ops::Not, time::Duration};
+use std::{mem, ops::Not, time::Duration};
 
 use chrono::{DateTime, TimeDelta, Utc};
 use postrider_core::{Env, Message};
@@ -195,21 +195,25 @@ impl StoredKey {
     }
 }
 
-/// Returns the change that blanks the replies for an entity in an item.
-pub(super) fn erasure(item: &Item, entity: Uuid) -> postrider_core::Result<ItemChange> {
+/// Returns the change that blanks the replies for an entity in an item, and those replies.
+pub(super) fn erasure(
+    item: &Item,
+    entity: Uuid,
+) -> postrider_core::Result<(ItemChange, Vec<StoredReply>)> {
     let mut record: Record = decode(&item.data)?;
-    let mut left = None;
+    let (mut left, mut erased) = (None, Vec::new());
     let others = record.others.iter_mut().map(|entry| &mut entry.state.result);
     for result in others.chain([&mut record.result]) {
         let Some((KeyResult::Completed(Some(reply)), _)) = result else { continue };
         if reply.entity() == Some(entity) {
-            **reply = reply.blanked();
+            let blank = reply.blanked();
+            erased.push(mem::replace(&mut **reply, blank));
         }
         left = left.or(reply.entity());
     }
     let put =
         ItemChange::put(IDEMPOTENCY_KEY, &item.key, encode(&record)?).indexed_by(index_keys(left));
-    Ok(ItemChange { due: item.due, ..put.expect(Expected::Version(item.version)) })
+    Ok((ItemChange { due: item.due, ..put.expect(Expected::Version(item.version)) }, erased))
 }
 
 /// Returns a reply that can be read again.

@@ -51,7 +51,8 @@ impl Deferred {
         });
         let messages = messages.collect::<Result<_>>()?;
         if !rest.is_empty() {
-            let why = "these changes cannot be committed later; pass only tasks, published events and kept commands";
+            let why =
+                "these changes cannot be committed later; pass only tasks and published events";
             return Err(Error::new(ErrorKind::Invalid, "signal", why));
         }
         Ok(Self { items, messages })

@@ -5,7 +5,7 @@ use postrider_core::{HeaderValue, Headers};
 use crate::{
     consumer::Context,
     error::{HandlerError, codes},
-    idempotency::erasure::{ENTITY, ERASED},
+    idempotency::erasure::{ENTITY, ERASED, STEP, step_mark},
     message::{derived_id, entity_hash, headers},
     rpc::Bus,
     version,
@@ -20,6 +20,11 @@ pub(super) fn write(stored: &mut Headers, context: &Context) {
         stored.set(TARGET, hash(&id));
         if let Some(entity_type) = context.reply_format().and_then(|format| format.entity_type) {
             stored.set(ENTITY, entity_hash(entity_type, &id).simple().to_string());
+            if context.message().headers.get(headers::SAGA_ID).is_some()
+                && let Ok(command) = context.command()
+            {
+                stored.set(STEP, step_mark(&command.id));
+            }
         }
     }
     if let Some(input) = input(context) {
@@ -34,6 +39,7 @@ pub(super) fn check(stored: &mut Headers, context: &Context) -> Result<(), Handl
         return Err(HandlerError::rejected(codes::ERASED, why));
     }
     stored.remove(ENTITY);
+    stored.remove(STEP);
     let mut differs = |name, own: Option<&str>| {
         let first = stored.remove(name);
         first.as_ref().and_then(HeaderValue::as_text).zip(own).is_some_and(|(a, b)| a != b)

@@ -11,15 +11,14 @@ use super::{
     signals::{NO_SAGA, not_found, other_function},
 };
 use crate::{
-    background::repeat_on_conflict,
-    message::derived_id,
+    message::{derived_id, entity_of},
     saga::format::{
         FINISHED, FailureRecord, InboxMessage, Receipt, SagaInfo, SignalMessage, decode, encode,
         inbox::{self, Fallback},
     },
     store::{
         Changes, Deferred, Expected, ItemChange,
-        kinds::{FAILING_SAGA, SAGA_RECEIPT},
+        kinds::{FAILING_SAGA, LINED_COMMAND, SAGA_RECEIPT},
     },
 };
 
@@ -45,6 +44,13 @@ impl SagaClient {
             let why = "the signal has no key, so a repeat could commit the changes again; call `with_key`";
             return Err(refused(ErrorKind::Invalid, why));
         };
+        // It would jump the line of its entity, and an erasure would not find it.
+        if otherwise.items.iter().any(|it| it.kind == LINED_COMMAND)
+            || otherwise.messages.iter().any(|it| entity_of(&it.envelope.message).is_some())
+        {
+            let why = "a kept command cannot wait for a signal; submit a task that sends it";
+            return Err(refused(ErrorKind::Invalid, why));
+        }
         let key = format!(
             "fallback/{}",
             derived_id([&signal.saga, &signal.name, key].map(String::as_bytes))
@@ -102,7 +108,7 @@ impl SagaClient {
             match self.deliver_signals(&fallback.signal.saga, Some(&fallback.signal)).await {
                 // The saga has ended.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
-                    return self.store.commit(end.and(fallback.changes.changes()?)).await;
+                    return self.fall_back(end, &fallback, None).await;
                 }
                 delivered => {
                     let delivered = delivered?;
@@ -116,14 +122,7 @@ impl SagaClient {
         let changes = match state.map(|item| decode(&saga, &item.data)).transpose()? {
             Some(Receipt::Read | Receipt::Answered(Ok(_))) => end,
             Some(Receipt::Answered(Err(refusal))) if refusal.code() != Receipt::KEPT => {
-                let end = end.and(fallback.changes.changes()?);
-                // The fallbacks of other signals change the same saga.
-                let ending = || async {
-                    self.store
-                        .commit(end.clone().and(self.forget_unread(&saga, receipt).await?))
-                        .await
-                };
-                return repeat_on_conflict(ending).await;
+                return self.fall_back(end, &fallback, Some((&saga, receipt))).await;
             }
             _ => {
                 let pause = (self.now() - fallback.signal.sent_at).clamp(MIN_PAUSE, MAX_PAUSE);
@@ -133,6 +132,48 @@ impl SagaClient {
             }
         };
         self.store.commit(changes).await
+    }
+
+    /// Commits the sender's changes with `end`. `unread` is the saga that may keep the signal, and its receipt.
+    async fn fall_back(
+        &self,
+        end: Changes,
+        fallback: &Fallback,
+        unread: Option<(&str, Uuid)>,
+    ) -> Result<()> {
+        let own = fallback.changes.changes()?;
+        let mut failed = None;
+        let conflict = loop {
+            let forget = match unread {
+                Some((saga, receipt)) => self.forget_unread(saga, receipt).await?,
+                None => Changes::new(),
+            };
+            // The fallbacks of other signals change the same saga. Any other conflict would recur.
+            if let Some((_, conflict)) = failed.take_if(|(before, _)| *before == forget) {
+                break conflict;
+            }
+            match self.store.commit(end.clone().and(own.clone()).and(forget.clone())).await {
+                Err(error) if error.kind() == ErrorKind::Conflict => failed = Some((forget, error)),
+                committed => return committed,
+            }
+        };
+        let SignalMessage { saga, name, .. } = &fallback.signal;
+        // Another instance may have committed them.
+        for change in &end.items {
+            if self.store.item(&change.kind, &change.key).await?.is_none() {
+                return Ok(());
+            }
+        }
+        for new in own.items.iter().filter(|it| it.expected == Expected::Absent) {
+            if self.store.item(&new.kind, &new.key).await?.is_some() {
+                let why = format!(
+                    "the saga '{saga}' has not taken the signal '{name}', and the task for that case waits until its ID '{}' is free",
+                    new.key
+                );
+                return Err(Error::new(ErrorKind::Invalid, "signal", why));
+            }
+        }
+        Err(conflict)
     }
 
     /// Returns the changes that take a signal from an ended saga, so that no operator acts on it too.

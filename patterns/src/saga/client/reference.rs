@@ -312,15 +312,15 @@ impl<I: SagaInput> SagaRef<I> {
     /// Sends a signal, and stores `otherwise` with it. Use it for a payment that races a deadline, with the task that refunds it.
     ///
     /// It returns as soon as both are stored. If the saga has ended, ends without reading the signal, or
-    /// [refuses](crate::saga::SignalReply::refuse) it, any instance with sagas commits `otherwise` within a minute. That can have tasks,
-    /// published events and kept commands.
+    /// [refuses](crate::saga::SignalReply::refuse) it, any instance with sagas commits `otherwise` within a minute. That can have tasks
+    /// and published events. A task whose chosen ID is in use then waits, and is reported as a problem.
     ///
     /// The signal needs a [key](Self::with_key). For 90 days, a repeat with that key has no effect. So after an error or a dropped
     /// future, call it again.
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::Invalid`] without a key, or if `otherwise` depends on stored data, as the events of an entity do
+    /// - [`ErrorKind::Invalid`] without a key, or if `otherwise` has a kept command or the events of an entity
     /// - [`ErrorKind::Conflict`] if the key was used for another value
     /// - [`ErrorKind::NotFound`] if no saga has the ID, because it may still start
     /// - the errors of the store

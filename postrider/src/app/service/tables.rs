@@ -13,7 +13,7 @@ use tokio::{
 use super::{EntityCommand, ServiceBuilder, entities::assert_entity};
 use crate::{
     Aggregate, Changes, Entity, Error, ErrorClass, ErrorKind, HandlerError, Postrider, Projection,
-    Recorded, Repository, Result,
+    Recorded, Result,
     app::transaction::{Sealed, is_refused},
     core::Env,
     error::codes,
@@ -228,9 +228,9 @@ where
     let decided = decide(&mut transaction, &mut entity, command).await.map_err(Into::into);
     let failure = match decided {
         Ok(reply) => {
-            post.cause
-                .iter()
-                .try_for_each(|context| Repository::check_undo(context, &entity, true))?;
+            if let Some(context) = &post.cause {
+                entities.check_undo(context, &entity, true).await?;
+            }
             #[cfg(feature = "sealed")]
             if D::HAS_ONE_WRITER && entities.lacks_secret(&entity).await? {
                 // The commit that creates it would wait for this transaction.

@@ -70,6 +70,8 @@ async fn effects_are_committed_once_with_the_reply_or_not_at_all() -> anyhow::Re
         account.on_commit().submit_with(Notice(String::new(), 0), options.clone());
         Ok::<_, HandlerError>(())
     };
+    let twice = accounts.update("1", |account| submit(account).and_then(|()| submit(account)));
+    assert_eq!(twice.await.unwrap_err().code(), "ID_IN_USE");
     assert!(accounts.update("1", submit).await.is_ok());
     assert_eq!(accounts.update("1", submit).await.unwrap_err().code(), "ID_IN_USE");
 

@@ -240,13 +240,14 @@ async fn a_kept_command_can_erase_its_own_entity() -> anyhow::Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_undo_does_not_create_an_erased_entity_again() -> anyhow::Result<()> {
+async fn an_undo_changes_no_entity_with_an_erased_id() -> anyhow::Result<()> {
     #[derive(Serialize, Deserialize, Saga)]
     #[saga("order")]
     struct Order;
 
     async fn order(saga: Saga, _: Order) -> Result<(), HandlerError> {
         saga.command("ann", &Book(-5)).undo(&Book(5)).await?;
+        saga.command("ben", &Book(3)).undo(&Book(-3)).await?;
         saga.command("ann", &Book(-1)).undo_command("refunds", &Book(1)).await?;
         saga.sleep(10 * SECOND).await;
         Err(HandlerError::rejected("NO", "declined"))
@@ -259,7 +260,10 @@ async fn an_undo_does_not_create_an_erased_entity_again() -> anyhow::Result<()> 
     saga.start(&Order).await?;
     sleep(SECOND).await;
     accounts.erase("ann", Changes::new()).await?;
+    accounts.erase("ben", Changes::new()).await?;
+    post.send("ben", &Book(7)).await?;
     assert!(saga.result().await.unwrap_err().to_string().contains("declined"));
+    assert_eq!(accounts.load("ben").await?.0, 7);
     assert_eq!((accounts.load("ann").await?.version(), accounts.load("refunds").await?.0), (0, 1));
     Ok(())
 }

@@ -130,3 +130,43 @@ async fn each_payment_is_taken_or_refunded_once() -> anyhow::Result<()> {
     assert_eq!(post.store()?.count_items("postrider.saga_mail").await?, 0);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_refund_whose_id_is_in_use_is_a_problem_and_holds_up_no_other() -> anyhow::Result<()> {
+    let refunds = Refunds::default();
+    let (post, shop) = start(&refunds).await;
+    let saga = || post.saga::<Checkout>("1");
+    saga().start(&Checkout).await?;
+    webhook(&post, "1", "taken", 70).await?;
+    for payment in ["second", "third"] {
+        let options = SubmitOptions::default().with_id("shared");
+        let (_, refund) = post.submit_on_commit(&Refund("shared".into()), options).await?;
+        saga().with_key(payment).signal_or_commit(&Paid(70), refund).await?;
+    }
+    sleep(5 * MINUTE).await;
+    webhook(&post, "1", "late", 70).await?;
+    post.saga("2").start(&Checkout).await?;
+    webhook(&post, "2", "wrong", 7).await?;
+    sleep(MINUTE).await;
+    assert_eq!(*refunds.lock().unwrap(), ["shared", "late", "wrong"]);
+    let problems = format!("{:?}", shop.monitor().health().problems);
+    assert!(problems.contains("until its ID 'shared' is free"), "{problems}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_kept_command_is_no_fallback() -> anyhow::Result<()> {
+    #[derive(Serialize, Deserialize, Command)]
+    #[command("credit", entity = "account", kept)]
+    struct Credit;
+
+    let (post, _shop) = start(&Refunds::default()).await;
+    post.saga("1").start(&Checkout).await?;
+    for options in [SubmitOptions::default(), SubmitOptions::default().unordered()] {
+        let (_, credit) = post.send_kept_on_commit("ann", &Credit, options).await?;
+        let saga = post.saga::<Checkout>("1").with_key("1");
+        let refusal = saga.signal_or_commit(&Paid(70), credit).await.unwrap_err();
+        assert!(refusal.to_string().contains("submit a task that sends it"), "{refusal}");
+    }
+    Ok(())
+}
