@@ -34,7 +34,7 @@ fn simulation() -> Simulation {
 
 #[test]
 fn decisions_keep_their_promises() {
-    Seeds::new(0..60, &[1, 6, 10, 13]).run(&simulation(), &promises::SITUATIONS, async |site| {
+    Seeds::new(0..60, &[1, 6, 10, 13, 18]).run(&simulation(), &promises::SITUATIONS, async |site| {
         scenario(Plan::new(site.seed()), site).await;
     });
 }
