@@ -371,6 +371,10 @@ impl ConsumerState {
             let phase = std::mem::replace(&mut inner.phase, Phase::Ended { error });
             self.clear_reply_address();
             let unread = std::mem::take(&mut inner.buffer);
+            // Under the lock, or a delivery that arrives now could return to the queue ahead of these.
+            if let Phase::Attached(subscription) = &phase {
+                subscription.stop(unread.iter().map(|unread| unread.tag));
+            }
             wake(inner);
             (unread, phase)
         };
@@ -378,9 +382,8 @@ impl ConsumerState {
         if let Some(client) = self.client.upgrade() {
             client.client().clear_missing(&missing_consumer(&self.queue));
         }
-        if let Phase::Attached(subscription) = phase {
-            subscription.stop(unread.iter().map(|unread| unread.tag));
-        }
+        // They may hold the last reference to the transport, so they outlast the lock.
+        drop((unread, phase));
         true
     }
 
