@@ -80,7 +80,8 @@ impl Schema {
         let mut parts = sql.split(self.default);
         let mut rewritten = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            match (rewritten.ends_with('\''), part.starts_with('\'')) {
+            let is_in_json = rewritten.ends_with('"') && part.starts_with('.');
+            match (rewritten.ends_with('\'') || is_in_json, part.starts_with('\'')) {
                 (true, true) => rewritten.push_str(&self.name),
                 (true, false) => rewritten.push_str(self.default),
                 // The name may be a keyword.
@@ -104,6 +105,8 @@ mod tests {
             Schema::new("postrider-2").unwrap().rewrite(sql),
             r#"select hashtext('postrider-2') from "postrider-2".items where kind = 'postrider.lock'"#
         );
+        let path = r#"changes @? '$.items[*] ? (@.kind == "postrider.task")'"#;
+        assert_eq!(Schema::new("billing").unwrap().rewrite(path), path);
     }
 
     #[test]
