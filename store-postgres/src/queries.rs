@@ -62,12 +62,12 @@ impl Store for PostgresStore {
         if query.max_bytes < usize::MAX {
             let rows = self.query("read", &search::small_events(query), &values).await?;
             if rows.iter().all(|row| row.get::<_, Option<&[u8]>>(7).is_some()) {
-                return Ok(rows.iter().map(event).collect());
+                return Ok(rows.iter().map(|row| event(row, query)).collect());
             }
         }
         values[4] = &max_bytes;
         let rows = self.query("read", &search::events(query), &values).await?;
-        Ok(rows.iter().map(event).collect())
+        Ok(rows.iter().map(|row| event(row, query)).collect())
     }
 
     async fn journal(&self, name: &str, from: u64, max: usize) -> Result<Vec<Bytes>> {
@@ -326,9 +326,9 @@ fn backlog(row: &Row) -> Backlog {
     Backlog::new(lane(row), row.get::<_, i64>(2).unsigned_abs())
 }
 
-fn event(row: &Row) -> StoredEvent {
+fn event(row: &Row, query: &EventQuery) -> StoredEvent {
     let record = EventRecord {
-        stream: row.get(1),
+        stream: query.stream.clone().unwrap_or_else(|| row.get(1)),
         version: row.get::<_, i64>(2).unsigned_abs(),
         id: row.get(3),
         event_type: row.get(4),

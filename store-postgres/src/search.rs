@@ -43,8 +43,10 @@ pub(crate) fn small_events(query: &EventQuery) -> String {
 /// Also returns the order.
 fn events_with(query: &EventQuery, data: &str) -> (String, String) {
     let origin = if query.needs_origins { "origin" } else { "null::bytea as origin" };
+    // The caller has the name, and each column that is sent slows a load.
+    let stream = if query.stream.is_some() { "null::text as stream" } else { "stream" };
     let select = format!(
-        "select position, stream, version, id, type, type_version, time, {data}, {origin} from postrider.events"
+        "select position, {stream}, version, id, type, type_version, time, {data}, {origin} from postrider.events"
     );
     let direction = if query.newest_first { "desc" } else { "asc" };
     let number = if query.stream.is_some() { "version" } else { "position" };

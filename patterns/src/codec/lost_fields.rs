@@ -3,19 +3,43 @@
 //! It compares the JSON with that of the decoded value. A hook in the decoder would miss flattened structs and tagged enums,
 //! which serde reads from a buffer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use bytes::Bytes;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, value::RawValue};
 
-use super::json_text::Fields;
+use super::{json_text::Fields, keeping_plain};
 
 /// Hardly any type accepts it, and none has it as its default.
 const ODD_VALUE: &[u8] = br#"[{"?":[]}]"#;
 
 /// Decodes JSON as the type, and encodes the value again.
 type Recode<'a> = &'a dyn Fn(&[u8]) -> Option<Bytes>;
+
+/// Whether a value encodes to exactly these bytes, so that it has lost nothing. That is the usual case, and needs no allocation.
+pub(crate) fn is_json_of(json: &[u8], value: &impl Serialize) -> bool {
+    let mut rest = Unmatched(json);
+    keeping_plain(|| serde_json::to_writer(&mut rest, value)).is_ok() && rest.0.is_empty()
+}
+
+/// A writer that accepts only these bytes.
+struct Unmatched<'a>(&'a [u8]);
+
+impl io::Write for Unmatched<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 = self.0.strip_prefix(bytes).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Returns the name of a field in `stored` that is not null, and has no effect on the decoded value. `again` is the JSON of that value.
 pub(crate) fn lost_field(
@@ -130,8 +154,6 @@ fn parse<'a, T: Deserialize<'a>>(value: &'a RawValue) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
-
-    use serde::Serialize;
 
     use super::*;
 

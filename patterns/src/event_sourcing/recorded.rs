@@ -39,11 +39,13 @@ pub(super) struct Decoder<'a> {
     tolerance: &'a Arc<Tolerance>,
     /// The position up to which events may have unknown fields. It is read only after a failure.
     unchecked_until: Option<u64>,
+    /// Each event takes its turn in it.
+    raw: RawEvent,
 }
 
 impl<'a> Decoder<'a> {
-    pub(super) const fn new(store: &'a dyn Store, tolerance: &'a Arc<Tolerance>) -> Self {
-        Self { store, tolerance, unchecked_until: None }
+    pub(super) fn new(store: &'a dyn Store, tolerance: &'a Arc<Tolerance>) -> Self {
+        Self { store, tolerance, unchecked_until: None, raw: RawEvent::blank() }
     }
 
     /// Decodes an event that belongs to the set.
@@ -53,7 +55,7 @@ impl<'a> Decoder<'a> {
     ) -> Result<E, LoadError> {
         loop {
             let is_exact = stored.position > self.unchecked_until.unwrap_or(0);
-            match decode(stored, self.tolerance, is_exact) {
+            match decode(stored, self.raw.set_stored(stored, is_exact), self.tolerance) {
                 Err(_) if self.unchecked_until.is_none() => {}
                 decoded => return decoded.map_err(LoadError::Undecodable),
             }
@@ -75,7 +77,7 @@ impl<'a> Decoder<'a> {
 /// Checks that a new event can be decoded when its entity is loaded.
 pub(super) fn check_decodable<E: EventSet>(record: &EventRecord) -> Result<()> {
     let refused = |reason| Error::new(ErrorKind::Invalid, "save", reason);
-    let refusal = match E::decode(&RawEvent::stored(record, true)) {
+    let refusal = match E::decode(RawEvent::blank().set_stored(record, true)) {
         Ok(Some(_)) => return Ok(()),
         Ok(None) => refused(
             "the event could not be loaded again, because EventSet::decode returns None for it; decode its type and version",
@@ -91,11 +93,11 @@ pub(super) fn check_decodable<E: EventSet>(record: &EventRecord) -> Result<()> {
 /// Fails with [`ErrorKind::Invalid`] and the place of the event.
 fn decode<E: EventSet>(
     stored: &StoredEvent,
+    raw: &mut RawEvent,
     tolerance: &Arc<Tolerance>,
-    is_exact: bool,
 ) -> Result<E> {
     let failed = |reason| Error::new(ErrorKind::Invalid, "load", reason);
-    let failure = match RawEvent::stored(stored, is_exact).into_set(tolerance) {
+    let failure = match raw.decode_set(tolerance) {
         Ok(Some(event)) => return Ok(event),
         Ok(None) => failed(
             "EventSet::decode returned None for a stored event; decode all types that were ever saved",

@@ -14,7 +14,8 @@ use super::{
 use crate::{
     codec::placeholder::placeholder,
     codec::{
-        self, Codec, CodecError, Limits, Payload, keeping_plain, lost_fields::lost_field,
+        self, Codec, CodecError, Limits, Payload, keeping_plain,
+        lost_fields::{is_json_of, lost_field},
         read_or_default,
     },
     decoder::{Foreign, Received, cloud_events},
@@ -88,7 +89,9 @@ impl<T: Event> Versions<T> {
 
 fn read<E: Event>(data: Payload<'_>) -> Result<E, CodecError> {
     let event: E = data.read()?;
-    let Some(stored) = data.exact_json() else { return Ok(event) };
+    let Some(stored) = data.exact_json().filter(|json| !is_json_of(json, &event)) else {
+        return Ok(event);
+    };
     let encode = |event: &E| keeping_plain(|| Codec::Json.encode(event)).ok();
     let recode = |json: &[u8]| {
         encode(
@@ -223,18 +226,25 @@ impl RawEvent {
         self.head.event_type = Some(event_type.to_owned());
     }
 
-    /// `is_exact`: whether a field that its type does not read makes it undecodable.
-    pub(crate) fn stored(record: &EventRecord, is_exact: bool) -> Self {
-        let head = EventHead {
-            // Much faster than `to_string`, and a load does it for each event.
-            event_id: Some(record.id.hyphenated().encode_lower(&mut [0; 36]).to_owned()),
-            event_type: Some(record.event_type.clone()),
-            aggregate_id: Some(record.aggregate_id().to_owned()),
-            version: Some(record.type_version),
-        };
+    /// Returns an event without a type and data, for [`set_stored`](Self::set_stored).
+    pub(crate) fn blank() -> Self {
+        Self::from_json(String::new(), 1, Bytes::new())
+    }
+
+    /// Turns this into a stored event, and reuses its memory. `is_exact`: whether a field that its type does not read makes it
+    /// undecodable.
+    pub(crate) fn set_stored(&mut self, record: &EventRecord, is_exact: bool) -> &mut Self {
+        let set =
+            |field: &mut Option<String>, text: &str| text.clone_into(field.get_or_insert_default());
+        // Much faster than `to_string`, and a load does it for each event.
+        set(&mut self.head.event_id, record.id.hyphenated().encode_lower(&mut [0; 36]));
+        set(&mut self.head.event_type, &record.event_type);
+        set(&mut self.head.aggregate_id, record.aggregate_id());
+        self.head.version = Some(record.type_version);
         let data = record.data.clone();
-        let body = if is_exact { Body::Exact(data) } else { Body::Stored(data) };
-        Self { head, body, tolerance: None, decoded_as: None, probe: None }
+        self.body = if is_exact { Body::Exact(data) } else { Body::Stored(data) };
+        self.decoded_as = None;
+        self
     }
 
     /// Returns the event ID, if the publisher set one.

@@ -49,7 +49,7 @@ impl RegisteredHandler {
         let (takes, names): (_, BTreeSet<_>) = match S::SINGLE_EVENT {
             Some(versions) => (Takes::Event(Accepts::of(versions)), versions.names().collect()),
             None => {
-                let trial: Trial = |event, tolerance| event.into_set::<S>(tolerance).err();
+                let trial: Trial = |mut event, tolerance| event.decode_set::<S>(tolerance).err();
                 let unlisted = aliases::<S>().unwrap_or_default();
                 (Takes::Set(trial), S::TYPES.iter().chain(unlisted.keys()).copied().collect())
             }

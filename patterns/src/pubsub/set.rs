@@ -185,11 +185,13 @@ pub(crate) fn all_types<S: EventSet>() -> BTreeSet<&'static str> {
 
 impl RawEvent {
     /// Decodes an event of a set, if `tolerance` admits its version.
-    pub(crate) fn into_set<S: EventSet>(
-        mut self,
+    pub(crate) fn decode_set<S: EventSet>(
+        &mut self,
         tolerance: &Arc<Tolerance>,
     ) -> Result<Option<S>, CodecError> {
-        self.tolerance = Some(Arc::clone(tolerance));
+        if !self.tolerance.as_ref().is_some_and(|own| Arc::ptr_eq(own, tolerance)) {
+            self.tolerance = Some(Arc::clone(tolerance));
+        }
         self.checked_set()
     }
 
