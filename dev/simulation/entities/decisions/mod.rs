@@ -34,9 +34,13 @@ fn simulation() -> Simulation {
 
 #[test]
 fn decisions_keep_their_promises() {
-    Seeds::new(0..60, &[1, 6, 10, 13, 18]).run(&simulation(), &promises::SITUATIONS, async |site| {
-        scenario(Plan::new(site.seed()), site).await;
-    });
+    Seeds::new(0..60, &[1, 6, 10, 13, 18]).run(
+        &simulation(),
+        &promises::SITUATIONS,
+        async |site| {
+            scenario(Plan::new(site.seed()), site).await;
+        },
+    );
 }
 
 #[test]
