@@ -42,7 +42,7 @@ impl RpcServer {
     /// # Errors
     ///
     /// - [`ErrorKind::Invalid`] if there are no methods, if a method was added twice, if a middleware
-    ///   was added twice but [must not be](Middleware::resource_id), or if an option is out of range
+    ///   was added twice but [must not be](crate::Middleware::resource_id), or if an option is out of range
     /// - [`ErrorKind::Mismatch`] if another service of the store has a command with the same name, for another type of entity
     /// - the errors of [`Transport::declare`], [`Transport::publisher`] and [`Transport::consumer`]
     pub async fn start(mut self, transport: &Arc<dyn Transport>) -> Result<Running> {
