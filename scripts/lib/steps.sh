@@ -53,7 +53,10 @@ step_cluster() {
 
 # full
 
-step_seeds() { POSTRIDER_SIMULATION_SEEDS=rest cargo test --quiet --workspace --locked --test simulation; }
+step_seeds() {
+    POSTRIDER_SIMULATION_SEEDS=rest cargo test --quiet --workspace --locked --test simulation
+    POSTRIDER_ALL_SAGA_FAILURES=yes cargo test --quiet --workspace --locked --test guides -- examples::
+}
 
 step_patterns() {
     start 4.3 postgres nats

@@ -3,7 +3,7 @@
 //! The other files of this folder are appended to the examples of the page with their name. A function there replaces the page's
 //! function with the same name, which gets the prefix `shown_`.
 
-use std::{cell::RefCell, collections::BTreeSet, future::pending, sync::Arc};
+use std::{cell::RefCell, collections::BTreeSet, env, future::pending, sync::Arc};
 
 use postrider::{
     Defaults, ErrorClass, Middleware, Next, Store, Transport,
@@ -52,6 +52,14 @@ impl Failure {
             })
         })
         .filter(|it| !(it.is_refusal() && it.outlasts_hold))
+    }
+
+    /// Failures that are retried take long, so by default each step has a quarter of them.
+    fn selected(step: usize) -> impl Iterator<Item = Self> {
+        let wants_all = env::var_os("POSTRIDER_ALL_SAGA_FAILURES").is_some();
+        Self::all(step).zip(step..).filter_map(move |(it, number)| {
+            (wants_all || it.is_refusal() || number % 4 == 0).then_some(it)
+        })
     }
 
     fn is_refusal(self) -> bool {
@@ -199,7 +207,7 @@ impl Scene {
         start: impl AsyncFn(&Postrider),
         check: impl AsyncFn(&Postrider, Ending),
     ) {
-        for failure in (0..self.steps).flat_map(Failure::all) {
+        for failure in (0..self.steps).flat_map(Failure::selected) {
             let env = Env::simulated(1);
             let broker: Arc<dyn Transport> =
                 Arc::new(InMemory::connect_to(&Broker::new(env.clone())).unwrap());

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 
+/// An idle service costs CPU time also on virtual time.
+const PAUSE: Duration = Duration::from_secs(60 * 60);
+
 #[derive(Serialize, Deserialize, Saga)]
 #[saga("payroll")]
 struct Payroll(Vec<String>);
@@ -21,7 +24,7 @@ async fn payroll<const SORTS: bool>(
     }
     for name in names {
         saga.step("pay", note, name.clone()).undo_step(note, format!("undo {name}")).await?;
-        saga.sleep(DAY).await;
+        saga.sleep(PAUSE).await;
     }
     Ok(())
 }
@@ -33,11 +36,11 @@ async fn a_reordered_loop_is_stuck_before_a_wrong_payment() {
         let old = world.start(|it| it.saga_fn(payroll::<false>)).await;
         let saga = world.post.saga("1");
         saga.start(&names(&["cy", "bob", "ann"])).await.unwrap();
-        sleep(days * DAY + MINUTE).await;
+        sleep(days * PAUSE + MINUTE).await;
         old.stop().await;
 
         let new = world.start(|it| it.saga_fn(payroll::<true>)).await;
-        sleep(DAY).await;
+        sleep(PAUSE).await;
         assert!(problem(saga.result().await).contains("'pay' has another input"));
         assert_eq!(world.log.lines(), paid);
 
@@ -57,7 +60,7 @@ async fn a_reordered_loop_is_stuck_before_a_wrong_payment() {
 async fn a_single_step_that_has_ended_may_change_its_input() {
     async fn greet<const IS_NEW: bool>(saga: Saga, _: Payroll) -> Result<(), HandlerError> {
         saga.step("greet", note, if IS_NEW { "hello" } else { "hi" }.to_owned()).await?;
-        saga.sleep(DAY).await;
+        saga.sleep(PAUSE).await;
         Ok(())
     }
     let world = World::new();
@@ -66,7 +69,7 @@ async fn a_single_step_that_has_ended_may_change_its_input() {
     sleep(MINUTE).await;
     old.stop().await;
     let _new = world.start(|it| it.saga_fn(greet::<true>)).await;
-    sleep(DAY).await;
+    sleep(PAUSE).await;
     world.post.saga::<Payroll>("1").result().await.unwrap();
     assert_eq!(world.log.lines(), ["hi"]);
 }
