@@ -122,7 +122,9 @@ mod sqlite {
         let _service =
             post.service("users").decide_in(&pool, claim).tables(&pool, Unprepared).start().await?;
         let send = async |user: u32, name: u32| {
-            post.send(&user.to_string(), &Claim(name.to_string())).await
+            // The last command waits for all others, which need seconds of CPU time.
+            let options = CallOptions::default().with_timeout(Duration::from_secs(300));
+            post.send_with(&user.to_string(), &Claim(name.to_string()), options).await
         };
         try_join_all((0..70).map(|user| send(user, user))).await?;
         assert_eq!(send(70, 0).await.unwrap_err().code(), codes::CONSTRAINT_VIOLATED);
