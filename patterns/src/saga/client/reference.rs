@@ -313,7 +313,7 @@ impl<I: SagaInput> SagaRef<I> {
     ///
     /// It returns as soon as both are stored. If the saga has ended, ends without reading the signal, or
     /// [refuses](crate::saga::SignalReply::refuse) it, any instance with sagas commits `otherwise` within a minute. That can have tasks
-    /// and published events. A task whose chosen ID is in use then waits, and is reported as a problem.
+    /// and published events. If a task's ID is in use, the service reports a problem, and commits them once the ID is free.
     ///
     /// The signal needs a [key](Self::with_key). For 90 days, a repeat with that key has no effect. So after an error or a dropped
     /// future, call it again.
