@@ -106,3 +106,9 @@ pub(crate) fn limit_time(time: DateTime<Utc>) -> DateTime<Utc> {
 pub(crate) fn to_integer(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
+
+/// Whether a commit takes the lock of all events.
+pub(crate) const fn locks_events(changes: &Changes) -> bool {
+    let Changes { events, expected_streams, erased_streams, .. } = changes;
+    !events.is_empty() || !expected_streams.is_empty() || !erased_streams.is_empty()
+}

@@ -9,18 +9,20 @@ use diesel::{
     sql_types::{Binary, Text},
 };
 use diesel_async::{AsyncPgConnection, RunQueryDsl, SimpleAsyncConnection};
+use futures_util::FutureExt;
 use postrider_core::Result;
 use postrider_patterns::store::Changes;
 use tokio_postgres::error::SqlState;
 
 use super::{Driver, Refusal};
-use crate::PostgresStore;
+use crate::{PostgresStore, changes::locks_events};
 
 impl PostgresStore {
     /// Applies changes as a part of the open transaction of a connection of diesel-async. Requires the feature `diesel-async010`.
     ///
     /// It holds locks until the end of the transaction, so call it last. After an error or a dropped future, roll the
-    /// transaction back.
+    /// transaction back. diesel-async leaves a dropped transaction open. So after changes that hold up all writers of events,
+    /// PostgreSQL ends the transaction if it sends no statement for 3 seconds.
     ///
     /// # Errors
     ///
@@ -32,7 +34,18 @@ impl PostgresStore {
         connection: &mut AsyncPgConnection,
         changes: &Changes,
     ) -> Result<()> {
-        self.apply_by(connection, changes).await
+        if !locks_events(changes) {
+            return self.apply_by(connection, changes).await;
+        }
+        // Other commits wait 5 seconds for the lock, and so outlast this.
+        let begin =
+            "savepoint postrider_events; set local idle_in_transaction_session_timeout = '3s'";
+        Driver::execute(connection, begin).await?;
+        let mut guard = Unlocking { connection, is_armed: true };
+        let applied = self.apply_by(guard.connection, changes).await;
+        guard.is_armed = false;
+        applied?;
+        Ok(Driver::execute(guard.connection, "release savepoint postrider_events").await?)
     }
 
     /// As [`apply_in_diesel`](Self::apply_in_diesel), but the transaction stays usable after an error. For the crate `postrider`.
@@ -43,7 +56,7 @@ impl PostgresStore {
         changes: &Changes,
     ) -> Result<()> {
         Driver::execute(connection, "savepoint postrider_attempt").await?;
-        let applied = self.apply_by(connection, changes).await;
+        let applied = self.apply_in_diesel(connection, changes).await;
         if applied.is_err() {
             Driver::execute(connection, "rollback to savepoint postrider_attempt").await?;
         }
@@ -60,6 +73,21 @@ impl PostgresStore {
         key: &str,
     ) -> Result<Option<Vec<u8>>> {
         self.item_by(connection, kind, key).await
+    }
+}
+
+/// Frees the lock of events if a future is dropped while it waits for that. Otherwise each such transaction would hold it in turn.
+struct Unlocking<'a> {
+    connection: &'a mut AsyncPgConnection,
+    is_armed: bool,
+}
+
+impl Drop for Unlocking<'_> {
+    fn drop(&mut self) {
+        if self.is_armed {
+            // The first poll sends it.
+            self.connection.batch_execute("rollback to savepoint postrider_events").now_or_never();
+        }
     }
 }
 

@@ -44,9 +44,8 @@ impl Commit {
         Ok(Self { changes, envelopes, bytes, keys: OnceLock::new() })
     }
 
-    pub(super) fn locks_events(&self) -> bool {
-        let Changes { events, expected_streams, erased_streams, .. } = &self.changes;
-        !events.is_empty() || !expected_streams.is_empty() || !erased_streams.is_empty()
+    pub(super) const fn locks_events(&self) -> bool {
+        crate::changes::locks_events(&self.changes)
     }
 
     /// The kind and the key of each advisory lock, except that of events. Messages have no kind.

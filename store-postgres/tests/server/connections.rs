@@ -169,6 +169,41 @@ async fn changes_join_transactions_of_diesel() {
     database.delete().await;
 }
 
+#[cfg(feature = "diesel-async010")]
+#[tokio::test]
+async fn dropped_transactions_of_diesel_make_no_other_commit_fail() {
+    use diesel_async::pooled_connection::{AsyncDieselConnectionManager, deadpool::Pool};
+
+    let database = TestDatabase::create().await;
+    let store = database.open().await;
+    let manager = AsyncDieselConnectionManager::<AsyncPgConnection>::new(&database.url);
+    let pool = Pool::builder(manager).max_size(3).build().unwrap();
+    let locking = || Changes::new().expect_stream("account/1", 0);
+    let connections = join_all([pool.get(), pool.get(), pool.get()]).await;
+    let (applied, mut has_applied) = tokio::sync::mpsc::unbounded_channel();
+    // One has the lock when it is dropped, and two wait for it.
+    let transactions = join_all(connections.into_iter().map(async |connection| {
+        let hanging = async |tx: &mut AsyncPgConnection| {
+            store.apply_in_diesel(tx, &locking()).await.unwrap();
+            applied.send(()).unwrap();
+            std::future::pending::<Result<(), diesel::result::Error>>().await
+        };
+        AsyncPgConnection::transaction(&mut connection.unwrap(), hanging).await
+    }));
+    let observer = connect(&database.url).await;
+    let waiting = async {
+        has_applied.recv().await;
+        let sql = "select from pg_stat_activity where wait_event = 'advisory' and datname = current_database()";
+        while observer.query(sql, &[]).await.unwrap().len() < 2 {}
+    };
+    tokio::select! {
+        _ = transactions => unreachable!(),
+        () = waiting => {}
+    }
+    store.commit(locking()).await.unwrap();
+    database.delete().await;
+}
+
 #[tokio::test]
 async fn messages_with_the_same_key_wait_for_open_transactions() {
     let database = TestDatabase::create().await;
