@@ -6,14 +6,13 @@ use postrider_core::{Error, Escaped, HeaderValue};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Aggregate, Entity, Repository, recorded::LoadError};
+use super::{Aggregate, Entity, Repository, erased_steps::is_of_earlier_life, recorded::LoadError};
 use crate::{
     background::Conflicts,
     consumer::Context,
     error::{ErrorClass, HandlerError, codes},
-    idempotency::erasure::step_mark,
     message::headers,
-    store::{EventQuery, check_entity_id, kinds::IDEMPOTENCY_KEY},
+    store::{EventQuery, check_entity_id},
 };
 
 /// A command in a line waits for another release for this fraction of the time in which its entity has stood still, within these limits.
@@ -115,7 +114,7 @@ impl<A: Aggregate> Repository<A> {
         let command = context.command()?;
         if command.aggregate_id != entity.id()
             || (entity.saved_version() > 0
-                && self.store.item(IDEMPOTENCY_KEY, &step_mark(&command.id)).await?.is_none())
+                && !is_of_earlier_life(&*self.store, &A::stream(entity.id()), &command.id).await?)
         {
             return Ok(());
         }

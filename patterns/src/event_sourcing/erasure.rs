@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::{
     Aggregate, Projection, Repository,
+    erased_steps::Life,
     projection::{Checkpoint, Definition, Output, erasures},
 };
 use crate::{
@@ -66,14 +67,19 @@ impl<A: Aggregate> Repository<A> {
 
         let caller = self.author.as_ref().and_then(|author| author.cause.as_ref()?.message_id());
         let mut commands = CommandErasure::new(&self.store, A::TYPE, id, caller);
-        self.erase_commands(id, &mut commands).await?;
+        let life = Life::of(&*self.store, &stream).await?;
+        // A step that comes in between still has its reply.
+        tokio::try_join!(
+            life.mark_steps(&*self.store, &stream),
+            self.erase_commands(id, life, &mut commands)
+        )?;
         let names = commands_of(&*self.store, A::TYPE).await?;
         let changes = changes.and(commands.discards(&names).await?);
         let changes = changes.erase_stream(&*stream);
         let mut notified = self.commit_erasure(id, changes, &definitions).await?;
         Box::pin(self.free_values(&stream)).await?;
         // Those that have ended since the first pass.
-        self.erase_commands(id, &mut commands).await?;
+        self.erase_commands(id, life, &mut commands).await?;
 
         // A projection that has just started may have read the events.
         let mut started = Definition::read_all(&*self.store).await?;
@@ -101,9 +107,14 @@ impl<A: Aggregate> Repository<A> {
         Ok(())
     }
 
-    async fn erase_commands(&self, id: &str, commands: &mut CommandErasure<'_>) -> Result<()> {
+    async fn erase_commands(
+        &self,
+        id: &str,
+        life: Life,
+        commands: &mut CommandErasure<'_>,
+    ) -> Result<()> {
         Box::pin(commands.run()).await?;
-        erase_replies(&*self.store, entity_hash(A::TYPE, id)).await
+        erase_replies(&*self.store, entity_hash(A::TYPE, id), &|key| life.mark(key)).await
     }
 
     /// Commits changes together with what these projections need. Returns those that have received a notice.

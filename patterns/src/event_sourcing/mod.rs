@@ -59,6 +59,7 @@ mod commands;
 mod concurrency_error;
 mod effects;
 mod entity;
+mod erased_steps;
 mod erasure;
 mod inline_views;
 mod origin;

@@ -68,7 +68,7 @@ impl Origin {
         stored.filter(|stored| stored.id == event.id).map_or(Ok(None), |stored| Self::of(&stored))
     }
 
-    fn of(event: &EventRecord) -> Result<Option<Self>> {
+    pub(super) fn of(event: &EventRecord) -> Result<Option<Self>> {
         event.origin.as_deref().map(decode).transpose()
     }
 }

@@ -1,6 +1,5 @@
 //! Blanks the stored replies of an erased entity. Their keys stay, so that a repeated command has no effect.
 
-use chrono::TimeDelta;
 use postrider_core::{HeaderValue, Result};
 use uuid::Uuid;
 
@@ -20,9 +19,6 @@ pub(crate) const ERASED: &str = "postrider-erased";
 
 /// In the stored reply to the step of a saga: its [`step_mark`].
 pub(crate) const STEP: &str = "postrider-step-mark";
-
-/// How long an undo learns that the entity of its step was erased.
-const MARK_TIME: TimeDelta = TimeDelta::days(366);
 
 const BY_ENTITY: usize = 0;
 
@@ -55,16 +51,17 @@ pub(crate) fn step_mark(command_id: &str) -> String {
     derived_id([b"erased step".as_slice(), run, step]).to_string()
 }
 
-/// Not cancellation safe, but idempotent.
-pub(crate) async fn erase_replies(store: &dyn Store, entity: Uuid) -> Result<()> {
+/// `mark` receives the [`step_mark`] of each reply to a saga. Not cancellation safe, but idempotent.
+pub(crate) async fn erase_replies(
+    store: &dyn Store,
+    entity: Uuid,
+    mark: &(dyn Fn(&str) -> ItemChange + Sync),
+) -> Result<()> {
     let range = Range::new(IDEMPOTENCY_KEY, BY_ENTITY, IndexKey(entity.as_bytes().to_vec()));
     change_all(store, &range, &mut |item| {
         let (blanking, replies) = stored_key::erasure(item, entity)?;
         let marks = replies.iter().filter_map(|reply| reply.headers.get(STEP)?.as_text());
-        let until = store.env().timestamp() + MARK_TIME;
-        let marks =
-            marks.map(|key| ItemChange::put(IDEMPOTENCY_KEY, key, Vec::new()).due_at(until));
-        Ok(marks.fold(Changes::new().item(blanking), Changes::item))
+        Ok(marks.map(mark).fold(Changes::new().item(blanking), Changes::item))
     })
     .await
 }

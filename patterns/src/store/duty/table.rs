@@ -105,6 +105,7 @@ const TABLE: &[(&str, Runner, End, Option<TaskPlace>)] = &[
     (UNCHECKED_EVENTS, Nothing, Kept, None),
     (COMMAND_OWNER, Nothing, Kept, None),
     (ERASED_LETTERS, Duty("dead letters of erased entities not discarded"), Completed, None),
+    (ERASED_STEP, Nothing, Kept, None),
     (PRESENCE, Nothing, Kept, None),
     (ROSTER, Nothing, Kept, None),
     (MEMBER, Nothing, With(ROSTER), None),

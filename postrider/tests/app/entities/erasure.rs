@@ -248,6 +248,7 @@ async fn an_undo_changes_no_entity_with_an_erased_id() -> anyhow::Result<()> {
     async fn order(saga: Saga, _: Order) -> Result<(), HandlerError> {
         saga.command("ann", &Book(-5)).undo(&Book(5)).await?;
         saga.command("ben", &Book(3)).undo(&Book(-3)).await?;
+        saga.command("cy", &Book(2)).undo(&Book(-2)).await?;
         saga.command("ann", &Book(-1)).undo_command("refunds", &Book(1)).await?;
         saga.sleep(10 * SECOND).await;
         Err(HandlerError::rejected("NO", "declined"))
@@ -260,10 +261,18 @@ async fn an_undo_changes_no_entity_with_an_erased_id() -> anyhow::Result<()> {
     saga.start(&Order).await?;
     sleep(SECOND).await;
     accounts.erase("ann", Changes::new()).await?;
+    // This erasure fails, so the undo is still due.
+    accounts.erase("cy", Changes::new().expect_stream("absent", 1)).await.unwrap_err();
+    // As after their retention.
+    let store = post.store()?;
+    for reply in store.items(&ItemQuery::new("idempotency_key", 100)).await? {
+        let expiry = postrider::store::ItemChange::delete("idempotency_key", reply.key);
+        store.commit(Changes::new().item(expiry)).await?;
+    }
     accounts.erase("ben", Changes::new()).await?;
     post.send("ben", &Book(7)).await?;
     assert!(saga.result().await.unwrap_err().to_string().contains("declined"));
-    assert_eq!(accounts.load("ben").await?.0, 7);
+    assert_eq!((accounts.load("ben").await?.0, accounts.load("cy").await?.0), (7, 0));
     assert_eq!((accounts.load("ann").await?.version(), accounts.load("refunds").await?.0), (0, 1));
     Ok(())
 }
