@@ -163,6 +163,12 @@ pub trait Transport: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// Whether a message for a consumer on this connection may be handed to it directly. A decorator must not forward it.
+    #[doc(hidden)]
+    fn may_be_bypassed(&self) -> bool {
+        false
+    }
+
     /// Starts to consume a queue. Cancellation safe: the consumer is stopped.
     ///
     /// # Errors

@@ -404,6 +404,10 @@ impl Store for SqliteStore {
         self.file.stalled_for(recovery)
     }
 
+    fn database_id(&self) -> Option<postrider_core::recording::DatabaseId> {
+        Some(self.file.database_id())
+    }
+
     fn backend(&self) -> Option<&dyn Any> {
         Some(self)
     }

@@ -10,6 +10,10 @@ use crate::broker::Broker;
 pub(crate) struct Recorder(OnceLock<Mutex<Vec<Arc<Envelope>>>>);
 
 impl Recorder {
+    pub(crate) fn is_on(&self) -> bool {
+        self.0.get().is_some()
+    }
+
     pub(crate) fn record(&self, envelope: &Arc<Envelope>) {
         if let Some(recorded) = self.0.get() {
             recorded.lock().unwrap_or_else(PoisonError::into_inner).push(envelope.clone());

@@ -212,6 +212,11 @@ impl Transport for InMemory {
         })))
     }
 
+    /// A test that records messages expects all of them.
+    fn may_be_bypassed(&self) -> bool {
+        !self.broker().shared().recorder().is_on()
+    }
+
     fn health(&self) -> Health {
         self.0.health()
     }

@@ -308,6 +308,10 @@ impl Transport for Nats {
         self.client().reports.events.subscribe()
     }
 
+    fn may_be_bypassed(&self) -> bool {
+        true
+    }
+
     fn health(&self) -> Health {
         self.client().health()
     }

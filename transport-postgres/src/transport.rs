@@ -319,6 +319,10 @@ impl Transport for Postgres {
         self.client().events.subscribe()
     }
 
+    fn may_be_bypassed(&self) -> bool {
+        true
+    }
+
     fn health(&self) -> Health {
         self.client().health()
     }

@@ -40,6 +40,7 @@ mod mailbox;
 mod migrations;
 mod options;
 mod publisher;
+mod recording;
 #[doc(hidden)]
 pub mod snapshot;
 mod subscription;

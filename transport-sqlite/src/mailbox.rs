@@ -7,23 +7,34 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{ConfirmSender, Envelope, EventSender, Result};
+use postrider_core::{
+    ConfirmSender, Envelope, EventSender, Result, Verdict, recording::DatabaseId,
+};
 use postrider_sqlite::Thread;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 
 use crate::{
     broker::{Outcome, Tx},
     lock,
+    recording::Record,
 };
 
 #[derive(Debug)]
 pub(crate) struct Publish {
     pub(crate) envelope: Envelope,
+    pub(crate) record: Option<Box<Record>>,
     pub(crate) confirm: ConfirmSender,
     pub(crate) needs_disk: bool,
     pub(crate) deadline: std::time::Instant,
     /// Its place in the window of its publisher.
     pub(crate) _place: OwnedSemaphorePermit,
+}
+
+impl Publish {
+    pub(crate) fn resolve(self, verdict: Verdict) {
+        self.record.iter().for_each(|record| record.note(&verdict));
+        self.confirm.resolve(verdict);
+    }
 }
 
 /// An operation that has a transaction of its own. It can run several times, and is dropped when its caller stops waiting.
@@ -126,6 +137,7 @@ impl Mailbox {
 #[derive(Debug)]
 pub(crate) struct Owner {
     pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) database: DatabaseId,
     pub(crate) _thread: Thread,
 }
 

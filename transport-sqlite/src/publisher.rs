@@ -3,7 +3,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use postrider_core::{
     Confirm, Envelope, Error, ErrorKind, Publisher, PublisherOptions, Result,
-    connection::send_batch,
+    connection::send_batch, recording::Recording,
 };
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -13,6 +13,7 @@ use tokio::{
 
 use crate::{
     mailbox::Publish,
+    recording::{Record, Refusal},
     transport::{Client, closed},
 };
 
@@ -21,16 +22,22 @@ pub(crate) struct SqlitePublisher {
     client: Arc<Client>,
     options: PublisherOptions,
     window: Arc<Semaphore>,
+    recording: Option<(Arc<dyn Recording>, Refusal)>,
 }
 
 impl SqlitePublisher {
-    pub(crate) fn new(client: Arc<Client>, options: PublisherOptions) -> Result<Self> {
+    pub(crate) fn new(
+        client: Arc<Client>,
+        options: PublisherOptions,
+        recording: Option<Arc<dyn Recording>>,
+    ) -> Result<Self> {
         let max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
         if !(1..=max).contains(&options.window) {
             let why = format!("the window must be from 1 to {max} messages");
             return Err(Error::new(ErrorKind::Invalid, "publisher", why));
         }
-        Ok(Self { client, window: Arc::new(Semaphore::new(options.window)), options })
+        let recording = recording.map(|it| (it, Refusal::default()));
+        Ok(Self { client, window: Arc::new(Semaphore::new(options.window)), options, recording })
     }
 
     async fn send_checked(&self, envelope: Envelope) -> Result<Confirm> {
@@ -44,10 +51,18 @@ impl SqlitePublisher {
             // Keeps the future small for the common case.
             None => Box::pin(self.wait_for_room()).await?,
         };
+        let record = match &self.recording {
+            Some((recording, refusal)) => Some(Box::new(Record {
+                item: recording.record(&envelope)?,
+                refusal: refusal.clone(),
+            })),
+            None => None,
+        };
         let (sender, confirm) = Confirm::pending();
         let is_posted = mailbox.post(|work| {
             work.publishes.push_back(Publish {
                 envelope,
+                record,
                 confirm: sender.counted_in(&self.client.unconfirmed),
                 needs_disk: self.options.confirms,
                 deadline: env.deadline(self.options.timeout).into_std(),

@@ -22,6 +22,7 @@ use postrider_core::{
     browse::{Browsed, Browser, Place, reservation_options},
     check_name,
     flush::Unconfirmed,
+    recording::Recording,
 };
 use tokio::{sync::oneshot, task::spawn_blocking, time::timeout};
 
@@ -115,8 +116,9 @@ impl Sqlite {
             let subscriptions = Arc::clone(&subscriptions);
             move |path: PathBuf| {
                 let mailbox = Arc::<Mailbox>::default();
-                let thread = engine::start(&path, options, Arc::clone(&mailbox), subscriptions)?;
-                Ok(Owner { mailbox, _thread: thread })
+                let (thread, database) =
+                    engine::start(&path, options, Arc::clone(&mailbox), subscriptions)?;
+                Ok(Owner { mailbox, database, _thread: thread })
             }
         };
         let owner = blocking(path, start).await?;
@@ -317,7 +319,20 @@ impl Transport for Sqlite {
 
     async fn publisher(&self, options: PublisherOptions) -> Result<Arc<dyn Publisher>> {
         self.client.check_open("publisher")?;
-        Ok(Arc::new(SqlitePublisher::new(Arc::clone(&self.client), options)?))
+        Ok(Arc::new(SqlitePublisher::new(Arc::clone(&self.client), options, None)?))
+    }
+
+    fn recording_publisher(
+        &self,
+        options: PublisherOptions,
+        recording: Arc<dyn Recording>,
+    ) -> Option<Arc<dyn Publisher>> {
+        if recording.database() != self.client.owner.database {
+            return None;
+        }
+        Some(Arc::new(
+            SqlitePublisher::new(Arc::clone(&self.client), options, Some(recording)).ok()?,
+        ))
     }
 
     async fn consumer(&self, queue: &str, options: ConsumerOptions) -> Result<Consumer> {
@@ -332,6 +347,10 @@ impl Transport for Sqlite {
 
     fn events(&self) -> BoxStream<'static, TransportEvent> {
         self.client.mailbox().events.subscribe()
+    }
+
+    fn may_be_bypassed(&self) -> bool {
+        true
     }
 
     fn health(&self) -> Health {

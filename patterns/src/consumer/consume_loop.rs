@@ -19,6 +19,7 @@ use super::{
     Inlet, PauseSwitch, Runner, Running, Scope, Scopes, Settings, State,
     active_delivery::ActiveDelivery,
     awaited,
+    door::OpenDoor,
     handler_pool::{HandlerPool, Job},
     turns::Turn,
     unhandled,
@@ -88,11 +89,12 @@ impl Runner {
         let capacity = Some(self.settings.capacity()).filter(|_| !self.settings.has_standby);
         let (counters, control) = (Arc::clone(&self.counters), self.control.clone());
         counters.consumes([self.dead_letters.consumed(queue)]);
-        let store_source = self.store_source.take();
+        let (store_source, door) = (self.store_source.take(), std::mem::take(&mut self.door));
         let transport = Arc::clone(self.dead_letters.broker().0);
         let requests_ended = Arc::<OnceLock<_>>::default();
         let consume_loop = ConsumeLoop {
             shares_slots: store_source.is_some()
+                || !door.is_empty()
                 || self.unhandled.is_some()
                 || self.turns.is_some(),
             slots: Arc::new(Semaphore::new(self.settings.concurrency)),
@@ -107,7 +109,8 @@ impl Runner {
             runner: Arc::new(self),
         };
         let from_store = store_source.map(|source| source(consume_loop.inlet()));
-        Running::spawn(queue, counters, capacity, &control, consume_loop.run(from_store))
+        let door = OpenDoor::new(consume_loop.inlet(), door);
+        Running::spawn(queue, counters, capacity, &control, consume_loop.run(from_store, door))
             .on(transport)
             .serving_awaited(requests_ended)
     }
@@ -168,7 +171,7 @@ impl ConsumeLoop {
         Inlet { runner, slots, queue: Arc::clone(&self.queue) }
     }
 
-    async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>) {
+    async fn run(mut self, from_store: Option<BoxFuture<'static, ()>>, door: Option<OpenDoor>) {
         let mut inlets: JoinSet<()> = from_store.into_iter().collect();
         let keeping = self.runner.control.stop.child_token();
         if let Some(room) = self.runner.unhandled.clone() {
@@ -176,6 +179,21 @@ impl ConsumeLoop {
         }
         let error = self.receive().await;
         keeping.cancel();
+        if let Some(door) = door {
+            let (entered, abort) = (door.close(), self.runner.control.abort.clone());
+            // After an abort, a released message has a moment to reach the broker.
+            let given_up = async move {
+                abort.cancelled().await;
+                sleep(QUIET_TIME).await;
+            };
+            inlets.spawn(boxed(async move {
+                tokio::select! {
+                    biased;
+                    () = entered => {}
+                    () = given_up => {}
+                }
+            }));
+        }
         match self.requests_ended.get().filter(|_| self.runner.runs_tasks) {
             Some(ended) => drop(inlets.spawn(boxed(awaited::run(self.inlet(), ended.clone())))),
             None => self.runner.process.stop_inlet(),

@@ -301,6 +301,10 @@ impl Transport for Configured {
         Some(&*self.inner)
     }
 
+    fn may_be_bypassed(&self) -> bool {
+        self.inner.may_be_bypassed()
+    }
+
     fn health(&self) -> Health {
         self.inner.health()
     }

@@ -1,9 +1,15 @@
 //! Lets messages from elsewhere, such as a store, share the handlers of a consume loop.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use postrider_core::Delivery;
+use postrider_core::{Delivery, Settlement, SettlementSink};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::sleep,
@@ -61,6 +67,14 @@ impl Inlet {
         self.slot_during_stop().await.filter(|_| !self.is_stopped())
     }
 
+    /// Returns a handler that is free now, unless the loop is paused or stops.
+    pub(super) fn try_slot(&self) -> Option<OwnedSemaphorePermit> {
+        let Runner { pause, control, counters, .. } = &*self.runner;
+        let is_open =
+            pause.is_open() && !control.stop.is_cancelled() && counters.paused.first().is_none();
+        is_open.then(|| Arc::clone(&self.slots).try_acquire_owned().ok())?
+    }
+
     /// Returns `None` only if an operator has paused the part.
     pub(super) async fn slot_during_stop(&self) -> Option<OwnedSemaphorePermit> {
         let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
@@ -105,5 +119,22 @@ impl Inlet {
             (runner.span(&delivery), Scopes::default().enter(&delivery, abort));
         let handling = ActiveDelivery::new(runner, delivery).handle(&scope, stored, Some(slot));
         abort.run_until_cancelled(handling.instrument(span)).await;
+    }
+}
+
+/// Settles a delivery that no queue has. Retries, postponements and dead letters are copies, so all but a release end in an
+/// acknowledgement.
+#[derive(Debug, Default)]
+pub(crate) struct Acked(AtomicBool);
+
+impl Acked {
+    pub(crate) fn is_acked(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+}
+
+impl SettlementSink for Acked {
+    fn settle(&self, _tag: u64, settlement: Settlement) {
+        self.0.store(settlement == Settlement::Ack, Relaxed);
     }
 }

@@ -43,6 +43,9 @@ pub(crate) trait StoredRun: DurableKey {
 
     async fn save_checkpoint(&self, data: Bytes) -> Result<(), HandlerError>;
 
+    /// The last commit with its result has failed, and the handler runs again.
+    fn note_conflict(&self);
+
     /// `progress` belongs into each message that takes the place of this one.
     fn note_failure(&self, error: &HandlerError, progress: Option<&str>);
 }

@@ -81,6 +81,7 @@ mod dead_letter_target;
 mod dead_letter_writer;
 mod defaults;
 mod disposition;
+mod door;
 mod entity_type;
 mod flush;
 mod handler_pool;
@@ -126,10 +127,11 @@ pub(crate) use self::{
     disposition::{
         Disposition, MAX_HOLD, MAX_OUTAGE_DELAY, MAX_PASS_DELAY, MAX_TOTAL_DELAY, outage_delay,
     },
+    door::Pass,
     entity_type::check_entity_type,
     flush::Flush,
     handler_runner::{HandlerRunner, RetryMode, catch_panic, panic_message},
-    inlet::Inlet,
+    inlet::{Acked, Inlet},
     key_source::{Bus, CompleteKey, DurableKey, Format, KeySource, StoredRun, TaskResult},
     last_failure::{LastFailure, brief},
     ledger::{Activity, Ledger},

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Capability, Delivery, DeliveryInfo, Env, Envelope, Transport};
+use postrider_core::{Address, Capability, Delivery, DeliveryInfo, Env, Envelope, Transport};
 use tokio::{sync::Notify, time::Instant};
 use tracing::Span;
 
@@ -41,6 +41,8 @@ pub(crate) struct Runner {
     pub(crate) control: LoopControl,
     pub(crate) pause: PauseSwitch,
     pub(crate) store_source: Option<StoreSource>,
+    /// The addresses whose messages this process may [hand](super::Pass) to it, each with its queue.
+    pub(crate) door: Vec<(Address, Arc<str>)>,
     /// The stores of the process, without those of its middleware.
     pub(crate) stores: Vec<Arc<dyn Store>>,
 
@@ -104,6 +106,7 @@ impl Runner {
         Self {
             pause,
             store_source: None,
+            door: Vec::new(),
             stores: Vec::new(),
 
             runs_tasks: false,

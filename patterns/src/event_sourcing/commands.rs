@@ -89,6 +89,7 @@ impl<A: Aggregate> Repository<A> {
                 Attempt::Done(reply) => return Ok(reply),
                 Attempt::Conflict(conflict) => conflict,
             };
+            context.task_result().iter().for_each(|task| task.run.note_conflict());
             context.check_claim().await?;
             context.set_committing(false);
             let delay = conflicts.next_delay(&self.env).ok_or(conflict)?;

@@ -132,7 +132,30 @@ impl DurableIdempotencyStore {
         Ok(stored)
     }
 
-    fn unknown(&self, key: IdempotencyKey) -> StoredKey {
+    pub(crate) async fn is_absent(&self, key: IdempotencyKey) -> Result<bool, HandlerError> {
+        Ok(self.store.item(IDEMPOTENCY_KEY, self.unknown(key).key()).await?.is_none())
+    }
+
+    /// Stores a reply without a claim. Fails if the key exists.
+    pub(crate) async fn create(
+        &self,
+        claim: &Claim,
+        reply: StoredReply,
+    ) -> Result<(), HandlerError> {
+        let changes = self.unknown(claim.key).complete(claim, Some(storable(reply)?))?;
+        self.store.commit(changes.unwrap_or_default()).await?;
+        self.note_completion();
+        Ok(())
+    }
+
+    /// Starts the cleanup from time to time.
+    pub(crate) fn note_completion(&self) {
+        if self.is_cleanup_due() {
+            spawn_boxed(Self::clean_up(Arc::clone(&self.store)));
+        }
+    }
+
+    pub(crate) fn unknown(&self, key: IdempotencyKey) -> StoredKey {
         let key = key.as_uuid().simple().to_string();
         StoredKey::absent(self.env.clone(), key, self.tenant.clone(), self.retention)
     }
@@ -204,9 +227,7 @@ impl IdempotencyStore for DurableIdempotencyStore {
         let reply = reply.map(storable).transpose()?;
         let complete = |key: &mut _, now| KeyState::complete(key, claim, reply.clone(), now);
         self.update(claim.key, complete).await?;
-        if self.is_cleanup_due() {
-            spawn_boxed(Self::clean_up(Arc::clone(&self.store)));
-        }
+        self.note_completion();
         Ok(())
     }
 

@@ -121,7 +121,7 @@ impl KeyState {
                 EarlierRuns::Failed.add_to(&mut reply.headers);
             }
             let result = Some((KeyResult::Completed(reply.map(Box::new)), now));
-            let is_atomic = claim.is_atomic && state.as_ref().is_some_and(|state| state.is_atomic);
+            let is_atomic = claim.is_atomic && state.as_ref().is_none_or(|state| state.is_atomic);
             *state = Some(Self {
                 owner: claim.owner,
                 leased_until: None,

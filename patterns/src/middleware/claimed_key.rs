@@ -1,6 +1,9 @@
 //! The idempotency key of a message that is being handled.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use async_trait::async_trait;
 use postrider_core::Headers;
@@ -20,6 +23,7 @@ pub(crate) struct ClaimedKey {
     /// `None` for requests, whose callers receive the error of the store.
     wait: Option<StoreWait>,
     last_read: Mutex<Option<Arc<StoredKey>>>,
+    is_assumed_absent: AtomicBool,
 }
 
 impl ClaimedKey {
@@ -28,7 +32,18 @@ impl ClaimedKey {
         claim: Option<Claim>,
         wait: Option<StoreWait>,
     ) -> Arc<Self> {
-        Arc::new(Self { keys, claim, wait, last_read: Mutex::default() })
+        Arc::new(Self {
+            keys,
+            claim,
+            wait,
+            last_read: Mutex::default(),
+            is_assumed_absent: false.into(),
+        })
+    }
+
+    /// Saves the next read. If the key exists, the commit then fails with a conflict.
+    pub(crate) fn assume_absent(&self, is_absent: bool) {
+        self.is_assumed_absent.store(is_absent, Relaxed);
     }
 
     /// Whether the commit of the handler has conflicted with another tenant that uses the same key.
@@ -45,6 +60,9 @@ impl DurableKey for ClaimedKey {
         let Some(claim) = self.claim else { return Ok(None) };
         let mut wait = self.wait.clone();
         let stored = loop {
+            if self.is_assumed_absent.swap(false, Relaxed) {
+                break Arc::new(self.keys.unknown(claim.key));
+            }
             match (self.keys.read(claim.key).await, &mut wait) {
                 (Err(error), Some(wait)) => wait.after(error).await?,
                 (read, _) => break Arc::new(read?),

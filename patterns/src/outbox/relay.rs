@@ -156,7 +156,7 @@ impl OutboxRelay {
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));
-        let lines = Lines::new(&store, transport.env());
+        let lines = Lines::new(&store, transport);
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {

@@ -89,6 +89,7 @@ pub(crate) mod owners;
 mod repeats;
 mod request;
 mod server;
+mod shortcut;
 mod unconfirmed;
 mod wire;
 mod withdraw;

@@ -32,6 +32,8 @@ pub(crate) struct Accepts {
     pub(crate) entity_type: Option<&'static str>,
     /// Whether the handler commits all its effects together with its reply.
     pub(crate) is_atomic: bool,
+    /// Whether it is atomic, and a run that does not commit has no effect at all, so that a repeat may run it again.
+    pub(crate) is_pure: bool,
     pub(crate) reach: Reach,
     trial: Trial,
     has_encoding: OnceLock<bool>,
@@ -59,6 +61,7 @@ impl Accepts {
             known,
             entity_type: None,
             is_atomic: false,
+            is_pure: false,
             reach: Reach::default(),
             trial,
             has_encoding,

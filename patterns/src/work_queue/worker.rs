@@ -155,6 +155,15 @@ impl Worker {
         self
     }
 
+    /// For `ServiceBuilder::decide`: declares that the handler of `T` has no effect except for the commit with its result.
+    #[doc(hidden)]
+    pub fn pure<T: Task>(mut self) -> Self {
+        if let Some(accepts) = self.handlers.accepts_mut(T::TYPE, T::PARAMS_VERSION) {
+            accepts.is_pure = true;
+        }
+        self
+    }
+
     /// Sets the decoder for tasks in the format of another system, such as [`Celery`](crate::decoder::Celery). Default:
     /// none.
     pub fn decoder(mut self, decoder: impl Decoder) -> Self {
@@ -512,6 +521,8 @@ impl Worker {
         let turns = (recorder.is_some() && concurrency > 1).then(|| {
             stored::Turns::new(concurrency, allows_ahead, &env, middleware.stopping(), &counters)
         });
+        let has_door =
+            self.rules.is_empty() && self.handlers.entries().iter().all(|(it, _)| it.is_pure);
         let limiting = Limiter::new(self.rules, self.store.as_ref(), transport, own_queue);
         let process = TaskProcessor {
             reaches: Reaches::new(self.store.clone(), &env),
@@ -546,6 +557,9 @@ impl Worker {
         let process = Limited { inner: process, limiter };
         let mut runner = Runner::new(process, dead_letters, self.settings);
         runner.stores = stores.collect();
+        if has_door {
+            runner.door = vec![(Address::queue(queue.clone()), (*queue).into())];
+        }
         (runner.runs_tasks, runner.clock) = (true, clock);
         runner.set_aside_unhandled(naming, &queue, self.queue_limits.delivery_limit);
         if let Some(limiting) = limiting {

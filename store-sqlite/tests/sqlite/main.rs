@@ -5,5 +5,6 @@ mod clocks;
 mod files;
 mod groups;
 mod sharing;
+mod tasks;
 mod utf16;
 mod wake_ups;

@@ -403,6 +403,10 @@ impl Transport for AmqpTransport {
         self.client().events().subscribe()
     }
 
+    fn may_be_bypassed(&self) -> bool {
+        true
+    }
+
     fn health(&self) -> Health {
         let health = self.client().health();
         self.client().history().add_to(health)

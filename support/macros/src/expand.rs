@@ -65,7 +65,8 @@ impl Declaration {
                     service: ::postrider::app::ServiceBuilder<S>,
                     handler: ::postrider::app::EntityHandler<Self>,
                 ) -> ::postrider::app::ServiceBuilder<S> {
-                    service.kept_command(handler.into_function())
+                    let is_pure = handler.is_pure;
+                    service.kept_command(handler.into_function()).pure_task::<Self>(is_pure)
                 }
             }
         });

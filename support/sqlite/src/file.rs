@@ -11,6 +11,8 @@ use std::{
 use chrono::{DateTime, Utc};
 use rusqlite::Connection;
 
+use postrider_core::recording::DatabaseId;
+
 use crate::{
     access::explain_opening,
     error::gone,
@@ -118,6 +120,12 @@ impl OpenFile {
         if !self.log_path().exists() {
             self.notes.delete();
         }
+    }
+
+    /// The same for a broker and a store only if they have this database open.
+    #[must_use]
+    pub fn database_id(&self) -> DatabaseId {
+        DatabaseId(std::ptr::from_ref(self).addr() as u64)
     }
 
     /// The canonical path.

@@ -112,6 +112,10 @@ impl Transport for BrokerLink {
         Some(&self.link.connection)
     }
 
+    fn may_be_bypassed(&self) -> bool {
+        true
+    }
+
     fn health(&self) -> Health {
         self.link.connection.health()
     }

@@ -69,7 +69,7 @@ impl Engine {
         let is_final = self.mailbox.status.borrow().fault == Some(Fault::Gone);
         for publish in mem::take(&mut self.work.publishes) {
             match publish.deadline <= now.into_std() || is_final {
-                true => publish.confirm.resolve(Verdict::Rejected(why.clone().into())),
+                true => publish.resolve(Verdict::Rejected(why.clone().into())),
                 false => self.work.publishes.push_back(publish),
             }
         }

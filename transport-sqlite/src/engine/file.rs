@@ -45,6 +45,10 @@ pub(super) struct File {
 }
 
 impl File {
+    pub(super) fn database_id(&self) -> postrider_core::recording::DatabaseId {
+        self.connection.file().database_id()
+    }
+
     pub(super) fn open(path: &Path, env: Env, mailbox: &Arc<Mailbox>) -> Result<Self> {
         postrider_sqlite::check_version();
         let connection = Handle::open_for_writing(path)?;

@@ -80,10 +80,10 @@ pub(crate) fn start(
     options: Options,
     mailbox: Arc<Mailbox>,
     subscriptions: Subscriptions,
-) -> Result<Thread> {
+) -> Result<(Thread, postrider_core::recording::DatabaseId)> {
     let file = File::open(path, options.env.clone(), &mailbox)?;
     let (folder, now) = (Folder::of(&file.path), options.env.now());
-    let presence = enter(&folder, &file)?;
+    let (presence, database) = (enter(&folder, &file)?, file.database_id());
     let engine = Engine {
         _stopped: Stopped(Arc::clone(&mailbox)),
         reserve: Reserve::of(&file.path),
@@ -105,7 +105,7 @@ pub(crate) fn start(
         failed_since: None,
         broken_until: None,
     };
-    Thread::spawn("postrider-broker", move || engine.run())
+    Ok((Thread::spawn("postrider-broker", move || engine.run())?, database))
 }
 
 fn enter(folder: &Folder, file: &File) -> Result<Presence> {
@@ -329,7 +329,7 @@ impl Drop for Engine {
         self.mailbox.stop();
         self.mailbox.collect(&mut self.work, Duration::ZERO);
         for publish in self.work.publishes.drain(..) {
-            publish.confirm.resolve(Verdict::Rejected("the transport was closed first".into()));
+            publish.resolve(Verdict::Rejected("the transport was closed first".into()));
         }
         self.work.calls.clear();
         mem::take(&mut *lock(&self.subscriptions)).iter().for_each(|it| it.set_lost(true));

@@ -41,8 +41,11 @@ impl Engine {
                 .map(|(it, request)| apply(&mut tx, it, request))
                 .collect::<Outcome<Vec<_>>>()?;
             tx.tend()?;
-            let verdicts =
-                publishes.iter().map(|it| tx.publish(&it.envelope)).collect::<Outcome<Vec<_>>>()?;
+            let verdicts = publishes.iter().map(|it| match &it.record {
+                Some(record) => record.publish(&mut tx, &it.envelope),
+                None => tx.publish(&it.envelope),
+            });
+            let verdicts = verdicts.collect::<Outcome<Vec<_>>>()?;
             tx.finish().map(|()| (joined, verdicts))
         });
         let (joined, verdicts) = committed.inspect_err(|failure| self.refuse(count, failure))?;
@@ -50,7 +53,7 @@ impl Engine {
             subscription.set_stored(request, joined);
         }
         for (publish, verdict) in self.work.publishes.drain(..count).zip(verdicts) {
-            publish.confirm.resolve(verdict);
+            publish.resolve(verdict);
         }
         for (session, end) in self.ended.drain(..) {
             if end == sessions::End::Dead {
@@ -78,11 +81,12 @@ impl Engine {
         while let Some(publish) =
             self.work.publishes.get(count).filter(|_| count < MAX_MESSAGES && bytes < MAX_BYTES)
         {
-            let size = publish.envelope.message.body.len();
+            let record = publish.record.as_ref().map_or(0, |record| record.item.data.len());
+            let size = publish.envelope.message.body.len() + record;
             if let Some(left) = room.checked_sub(size as u64 + OVERHEAD) {
                 (room, count, bytes) = (left, count + 1, bytes + size);
             } else if let Some(publish) = self.work.publishes.remove(count) {
-                publish.confirm.resolve(Verdict::Rejected(DISK_FULL.into()));
+                publish.resolve(Verdict::Rejected(DISK_FULL.into()));
             }
         }
         count
@@ -103,7 +107,7 @@ impl Engine {
             ErrorKind::Unknown => Verdict::Unknown(explained.message().to_owned().into()),
             _ => Verdict::Rejected(explained.message().to_owned().into()),
         };
-        self.work.publishes.drain(..count).for_each(|it| it.confirm.resolve(verdict.clone()));
+        self.work.publishes.drain(..count).for_each(|it| it.resolve(verdict.clone()));
     }
 
     /// Reads the new messages of the subscriptions, and the next timer.

@@ -174,7 +174,12 @@ pub(super) async fn supervise(world: Arc<World>, index: usize, process: Process)
         };
         world.ledger().has_refunds |= is_new;
         world.ledger().live.insert(index, (is_new, running.monitor()));
-        Ok((running, OnDrop(move || drop(world.ledger().live.remove(&index)))))
+        world.ledger().clients.insert(index, client(process));
+        let end = move || {
+            world.ledger().live.remove(&index);
+            world.ledger().clients.remove(&index);
+        };
+        Ok((running, OnDrop(end)))
     };
     world.plan.instances[index].run(&world.site, process, start).await;
 }

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     bank::{Account, BROKEN, Deposit, Group, Refund, Reply, Statement, Withdraw, group_of},
     plan::{ACCOUNTS, Act, Command, Fate},
-    promises::{self, REBUILT_LIST, TAKEOVER},
+    promises::{self, OWN_PROCESS, REBUILT_LIST, TAKEOVER},
     world::{Sent, World},
 };
 use crate::{
@@ -46,7 +46,10 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, command:
     let began = world.now();
     let answer = match command.kept {
         Some(_) => insist(async || send_kept(world, &post, booking).await.map(|()| None)).await,
-        None => Some(insist(async || send(world, &post, booking).await).await),
+        None => Some(match Box::pin(send_within(world, booking)).await {
+            Some(answer) => answer,
+            None => insist(async || send(world, &post, booking).await).await,
+        }),
     };
     world.ledger().sent.push(Sent { booking, span: began..world.now(), answer });
     match command.kept {
@@ -58,6 +61,16 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, command:
         Some(_) => {}
         None => read(world, &post, booking.account).await,
     }
+}
+
+/// Lets an instance of the bank send each second command, which then needs no queue. The instance may die meanwhile.
+async fn send_within(world: &World, booking: Booking) -> Option<Result<Reply, String>> {
+    let clients = world.ledger().clients.clone();
+    let own = clients.values().nth(booking.number / 2 % clients.len().max(1));
+    let own = own.filter(|_| booking.number % 2 == 1)?.with_metadata(&booking.number).unwrap();
+    let answer = timeout(COMMAND_TIMEOUT + SECOND, send(world, &own, booking)).await.ok()?.ok()?;
+    note(OWN_PROCESS);
+    Some(answer)
 }
 
 /// Lets a command hold its line for a moment, and then corrects the cause and redrives it.

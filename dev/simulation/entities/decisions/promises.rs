@@ -41,11 +41,13 @@ const FEE: &str = "an event has a field that the old release lacks";
 const ERASED_COMMAND: &str = "an erasure cancels a kept command";
 const AFTER_CANCELLATION: &str = "a kept command follows a cancelled one";
 const OTHER_SENDER: &str = "a kept command follows one of another sender and type";
+pub(super) const OWN_PROCESS: &str = "an instance sends a command that it can handle itself";
 pub(super) const REBUILT_LIST: &str = "rows are read during a rebuild";
 pub(super) const TAKEOVER: &str = "a new version is listed while the old one runs";
 
 /// Each must occur in the fixed seeds.
-pub(super) const SITUATIONS: [&str; 15] = [
+pub(super) const SITUATIONS: [&str; 16] = [
+    OWN_PROCESS,
     ONE_COMMAND,
     OWN_COMMAND,
     REFUSAL,

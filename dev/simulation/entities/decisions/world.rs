@@ -29,6 +29,8 @@ pub(super) struct World {
 pub(super) struct Ledger {
     /// The running instances by their indices, each with whether it has the new release.
     pub(super) live: BTreeMap<usize, (bool, ServiceMonitor)>,
+    /// The client of each running instance.
+    pub(super) clients: BTreeMap<usize, postrider::Postrider>,
     /// Whether the new release has run.
     pub(super) has_refunds: bool,
     pub(super) sent: Vec<Sent>,

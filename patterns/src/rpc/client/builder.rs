@@ -24,6 +24,7 @@ use crate::{
     io::{Need, SentRoutes, standby},
     message::well_formed,
     middleware::{Defaults, PublisherMiddleware, around_publisher},
+    rpc::shortcut::Shortcut,
     rpc::{check_limits, unconfirmed},
     telemetry::System,
 };
@@ -191,6 +192,12 @@ impl RpcClientBuilder {
         );
         let with_middleware =
             |publisher| around_publisher(&*transport, &self.middleware, publisher);
+        let calls = Arc::clone(&pending);
+        let shortcut = with_middleware(Arc::new(Shortcut {
+            transport: Arc::clone(&transport),
+            broker: Arc::clone(&publisher),
+            caller: Arc::new(move |reply| _ = calls.deliver(reply)),
+        }));
         let (publisher, unconfirmed) =
             (with_middleware(publisher), unconfirmed.map(with_middleware));
         let receive = receive(
@@ -209,6 +216,7 @@ impl RpcClientBuilder {
                 transport,
                 publisher,
                 unconfirmed,
+                shortcut,
                 pending,
                 control,
                 availability,

@@ -51,7 +51,8 @@ impl RpcClient {
         let inner = &*self.inner;
         let exchange = bus.exchange(&inner.naming);
         let address = Address::exchange(exchange.clone(), bus.routing_key(routed_as));
-        let call = inner.call_to(address, exchange, request_type, &options)?;
+        let mut call = inner.call_to(address, exchange, request_type, &options)?;
+        call.may_stay = (bus == Bus::Commands).into();
         let is_foreign = bus == Bus::Commands && inner.results.is_some();
         let codec = if is_foreign { Codec::Json } else { inner.codec };
         let request = inner.message(bus.route_kind(), &call, &options, |id, now| {

@@ -1,4 +1,4 @@
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, sync::atomic::AtomicBool, time::Duration};
 
 use postrider_core::Address;
 use tokio::time::Instant;
@@ -13,13 +13,15 @@ pub(super) struct Call<'a> {
     pub(super) timeout: Duration,
     pub(super) deadline: Instant,
     pub(super) is_idempotent: bool,
+    /// Whether its next attempt may go to a server in this process. A repeat must be able to reach another release.
+    pub(super) may_stay: AtomicBool,
 }
 
 impl Call<'_> {
     pub(super) fn into_owned(self) -> Call<'static> {
-        let Self { service, method, address, timeout, deadline, is_idempotent } = self;
+        let Self { service, method, address, timeout, deadline, is_idempotent, may_stay } = self;
         let (service, method) = (service.into_owned().into(), method.into_owned().into());
-        Call { service, method, address, timeout, deadline, is_idempotent }
+        Call { service, method, address, timeout, deadline, is_idempotent, may_stay }
     }
 
     /// Returns the queue of the service. The client does not know the queues of an exchange.

@@ -218,7 +218,7 @@ impl RpcClient {
             let exchange = inner.control.exchange(service).await?;
             let exchange = exchange.ok_or_else(|| call.no_broadcast())?;
             let address = Address::exchange(exchange, control::BROADCAST_KEY);
-            let confirm = inner.publish(&pending, Envelope::new(address, message)).await?;
+            let confirm = inner.publish(&pending, Envelope::new(address, message), false).await?;
             Ok::<_, RpcError>(confirm.await)
         };
         let mut cancel = CancelOnDrop::new(inner, &call, &pending);

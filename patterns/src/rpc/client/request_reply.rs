@@ -56,6 +56,7 @@ pub(super) struct Inner {
     pub(super) system: System,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) unconfirmed: Option<Arc<dyn Publisher>>,
+    pub(super) shortcut: Arc<dyn Publisher>,
     pub(super) pending: Arc<PendingCalls>,
     pub(super) control: Arc<ControlSender>,
     pub(super) availability: AvailabilityCache,
@@ -105,6 +106,7 @@ impl Inner {
             timeout,
             deadline: self.env().now() + timeout,
             is_idempotent: options.idempotent.unwrap_or(false),
+            may_stay: false.into(),
         };
         if timeout.is_zero() { Err(call.timed_out()) } else { Ok(call) }
     }
@@ -312,7 +314,7 @@ impl Inner {
                 Availability::NoQueue => return Err(call.no_queue()),
                 Availability::NoConsumer { .. } => return Err(call.no_consumer()),
             }
-            self.publish(pending, envelope).await
+            self.publish(pending, envelope, call.may_stay.swap(false, Ordering::Relaxed)).await
         };
         timeout_at(call.deadline, sending)
             .await
@@ -323,6 +325,7 @@ impl Inner {
         &self,
         pending: &PendingGuard,
         mut envelope: Envelope,
+        may_stay: bool,
     ) -> Result<Confirm, RpcError> {
         allow_effect("call")?;
         if let Some(results) = &self.results {
@@ -332,7 +335,8 @@ impl Inner {
         envelope.message.reply_to = Some(reply_to.to_string().into());
         pending.set_reply_to(reply_to);
         let unconfirmed = self.unconfirmed.as_ref().filter(|_| unconfirmed::is_suitable(&envelope));
-        Ok(unconfirmed.unwrap_or(&self.publisher).send(envelope).await?)
+        let shortcut = may_stay.then_some(&self.shortcut);
+        Ok(shortcut.or(unconfirmed).unwrap_or(&self.publisher).send(envelope).await?)
     }
 
     /// Records that a request was sent.

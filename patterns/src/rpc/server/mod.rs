@@ -6,6 +6,7 @@ mod active_calls;
 mod completion;
 mod crowd;
 mod method;
+mod once;
 mod processor;
 mod queues;
 mod reply_publisher;
@@ -61,6 +62,7 @@ pub struct RpcServer {
     settings: Settings,
     expose_details: bool,
     confirms: bool,
+    has_door: bool,
     max_waiting: u64,
     queue_kind: QueueKind,
     clock_tolerance: Duration,
@@ -88,6 +90,7 @@ impl RpcServer {
             settings: Settings::default(),
             expose_details: false,
             confirms: true,
+            has_door: true,
             max_waiting: MAX_WAITING,
             queue_kind: QueueKind::Classic,
             clock_tolerance: Duration::ZERO,
@@ -119,12 +122,20 @@ impl RpcServer {
     }
 
     /// For `ServiceBuilder::decide`: declares that the method of `R` commits all its effects together with its reply. After any
-    /// failure, its withdrawal then shows that nothing must be undone.
+    /// failure, its withdrawal then shows that nothing must be undone. `is_pure`: a run that does not commit has no effect at all.
     #[doc(hidden)]
-    pub fn atomic<R: Request>(mut self) -> Self {
+    pub fn atomic<R: Request>(mut self, is_pure: bool) -> Self {
         if let Some(accepts) = self.methods.accepts_mut(R::METHOD, R::PARAMS_VERSION) {
-            accepts.is_atomic = true;
+            (accepts.is_atomic, accepts.is_pure) = (true, is_pure);
         }
+        self
+    }
+
+    /// Makes all commands pass the broker, for example because a queue of your own is bound to them.
+    ///
+    /// By default, a command for `ServiceBuilder::decide` that is sent on this server's connection goes straight to a free handler.
+    pub const fn always_through_broker(mut self) -> Self {
+        self.has_door = false;
         self
     }
 
@@ -223,7 +234,8 @@ impl RpcServer {
     }
 
     /// Adds a middleware around the methods, inside those added before. Unknown methods,
-    /// undecodable requests and stored replies bypass it, except for [`Middleware::settled`].
+    /// undecodable requests and stored replies bypass it, except for [`Middleware::settled`]. A command for `ServiceBuilder::decide`
+    /// that has no chosen key can pass it before its stored reply is found.
     ///
     /// Its errors are returned to the caller. A request that waits in a middleware counts towards
     /// the [`concurrency`](Self::concurrency). Shortly before the caller's deadline it fails with

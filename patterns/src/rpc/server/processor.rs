@@ -109,8 +109,8 @@ impl Process for Processor {
         let claim = key.map(|key| Claim { is_atomic, ..Claim::new(key, env.new_id()) });
         let is_unary = matches!(method, Method::Unary(_));
         let keys = self.durable_keys.as_ref().filter(|_| is_unary);
-        let source =
-            keys.map(|keys| KeySource::Durable(ClaimedKey::new(keys.clone(), claim, None)));
+        let durable = keys.map(|keys| (keys, ClaimedKey::new(keys.clone(), claim, None)));
+        let source = durable.as_ref().map(|(_, key)| KeySource::Durable(key.clone()));
         let context = Context::new(envelope, info.clone(), env, abort)
             .with_deadline(deadline)
             .with_idempotency_key(lasting_key.map(IdempotencyKey::as_uuid))
@@ -129,7 +129,12 @@ impl Process for Processor {
         let run = Run { server: self, request, accepts, context: &context, call, received };
         // Boxed, because this future is part of that of each delivery.
         match (method, claim) {
-            (Method::Unary(handler), Some(claim)) => Box::pin(run.reply_once(handler, claim)).await,
+            (Method::Unary(handler), Some(claim)) => match durable.filter(|_| accepts.is_pure) {
+                Some((keys, key)) => {
+                    Box::pin(run.reply_unclaimed(handler, claim, keys, &key)).await
+                }
+                None => Box::pin(run.reply_once(handler, claim)).await,
+            },
             (Method::Unary(handler), None) => run.reply(handler).await,
             (Method::Streaming(handler), _) => Box::pin(run.reply_with_stream(handler)).await,
         }

@@ -25,6 +25,17 @@ impl RpcServer {
         queues
     }
 
+    /// Returns the address and the queue of each command that a sender in this process may hand to it.
+    pub(super) fn door(&self, naming: &Naming) -> Vec<(Address, Arc<str>)> {
+        let Some(bus) = self.bus.filter(|_| self.has_door) else { return Vec::new() };
+        let is_pure = |name: &&str| self.methods.named(name).all(|(it, _)| it.is_pure);
+        let route = |name| {
+            let address = Address::exchange(bus.exchange(naming), bus.routing_key(name));
+            (address, bus.queue(naming, &self.service, name).into())
+        };
+        self.methods.names().filter(is_pure).map(route).collect()
+    }
+
     /// Stands for all of its queues in logs and metrics.
     pub(super) fn label(&self, naming: &Naming) -> String {
         match self.bus {

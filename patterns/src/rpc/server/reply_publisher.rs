@@ -15,7 +15,7 @@ use crate::{
     rpc::{
         Request,
         bus::{self, Bus, Format},
-        unconfirmed, wire,
+        shortcut, unconfirmed, wire,
         withdraw::Withdraw,
     },
 };
@@ -169,7 +169,9 @@ impl ReplyPublisher {
         }
         // The reply queue does not survive a restart of the broker.
         let reply = self.reply_to(request, reply).transient();
-        let envelope = Envelope::new(Address::Queue(reply_to), reply);
+        let Some(envelope) = shortcut::reply(Envelope::new(Address::Queue(reply_to), reply)) else {
+            return Ok(Some(Confirm::ready(Verdict::Accepted)));
+        };
         let unconfirmed = unconfirmed.filter(|_| unconfirmed::is_suitable(&envelope));
         unconfirmed.unwrap_or(&self.publisher).send(envelope).await.map(Some)
     }

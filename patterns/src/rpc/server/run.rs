@@ -1,8 +1,8 @@
-//! Runs the handler of one request, and stores and publishes its reply.
+//! Runs the handler of one request, and publishes its reply.
 
 use std::{pin::pin, time::Duration};
 
-use postrider_core::{Escaped, HeaderValue, Message};
+use postrider_core::{HeaderValue, Message};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -10,7 +10,6 @@ use super::{
     completion::retry_conflicts,
     method::{Handler, Items},
     processor::{Processor, Request},
-    request_mark,
     stream_sender::{StreamOutcome, StreamSender},
     withdraw::step_handler,
 };
@@ -19,11 +18,11 @@ use crate::{
     codec::Body,
     consumer::{AttemptTimer, Context, Count, Disposition, Received, catch_panic},
     error::{EarlierRuns, ErrorClass, HandlerError, codes},
-    idempotency::{Claim, ClaimGuard, ClaimStatus, StoredReply, run_step},
+    idempotency::run_step,
     message::headers,
     rpc::{Bus, control, repeats::first_key},
     store::Aftermath,
-    version::{self, Accepts},
+    version::Accepts,
 };
 
 const MAX_SMALL_REPLY_BYTES: usize = 64 << 10;
@@ -40,12 +39,12 @@ pub(super) struct Run<'a> {
 impl Run<'_> {
     /// Returns whether the server stops while the caller still waits. Another server can then
     /// handle the request.
-    fn is_interrupted(&self) -> bool {
+    pub(super) fn is_interrupted(&self) -> bool {
         self.received.abort.is_cancelled() && !self.call.is_cancelled()
     }
 
     /// Keeps a request whose sender would not learn of its failure, and so could not repeat it. A rejection is its result.
-    fn keep_unheard(&self, error: Option<&HandlerError>) -> Option<Disposition> {
+    pub(super) fn keep_unheard(&self, error: Option<&HandlerError>) -> Option<Disposition> {
         let error = error.filter(|_| self.request.message.reply_to.is_none())?;
         if error.is_outage() {
             return Some(Disposition::Outage(error.clone()));
@@ -55,21 +54,7 @@ impl Run<'_> {
             .then(|| Disposition::DeadLetter(error.clone()))
     }
 
-    /// Lets a repeat of a failed request skip what its handler has sent. Call it while the key is claimed.
-    async fn keep_progress(&self, progress: String) {
-        /// The caller waits for its error, whose cause may be the store.
-        const MAX_TIME: Duration = Duration::from_secs(1);
-
-        let Some(key) = self.context.idempotency_key() else { return };
-        let time = self.context.time_to_reply().filter(|time| !time.is_zero());
-        let time = time.map_or(MAX_TIME, |time| time.min(MAX_TIME));
-        let written = timeout(time, self.server.failed_requests.write(key, progress)).await;
-        if !matches!(written, Ok(Ok(()))) {
-            tracing::warn!("sends of a failed request not stored; a repeat will send them again");
-        }
-    }
-
-    fn must_release<T>(&self, outcome: &Result<T, HandlerError>) -> bool {
+    pub(super) fn must_release<T>(&self, outcome: &Result<T, HandlerError>) -> bool {
         let Err(error) = outcome else { return false };
         let is_interrupted =
             error.class() == ErrorClass::Cancelled && self.received.abort.is_cancelled();
@@ -87,121 +72,7 @@ impl Run<'_> {
         self.publish(self.encode(outcome.as_ref())).await
     }
 
-    /// Returns the stored reply to a repeated request. Otherwise calls the handler and stores its
-    /// reply.
-    pub(super) async fn reply_once(&self, handler: &Handler<Body>, claim: Claim) -> Disposition {
-        let mut claim = ClaimGuard::new(&*self.server.idempotency_store, claim);
-        let remaining = self.context.remaining().unwrap_or(Duration::MAX);
-        let stored = tokio::select! {
-            biased;
-            () = self.context.cancellation().cancelled() => {
-                if self.is_interrupted() {
-                    return Disposition::Release;
-                }
-                self.server.count(Count::Cancelled);
-                return Disposition::Ack;
-            }
-            stored = claim.acquire() => stored,
-            () = sleep(remaining) => Err(HandlerError::new(
-                ErrorClass::DeadlineExceeded,
-                "an earlier copy of the request was not finished before the deadline",
-            )),
-        };
-        match stored {
-            Ok(None) => {}
-            Ok(Some(stored)) => return self.replay(stored).await,
-            Err(error) => {
-                return match self.keep_unheard(Some(&error)) {
-                    Some(kept) => kept,
-                    None => self.publish(self.encode(Err(&error))).await,
-                };
-            }
-        }
-        // A renewal would conflict with the transaction of the handler.
-        let is_committing = || self.context.is_committing();
-        let outcome = claim.run_with_pauses(self.run(handler), is_committing).await;
-        if let Some(progress) = self.context.end_sends(outcome.as_ref().err()) {
-            Box::pin(self.keep_progress(progress)).await;
-        }
-        if outcome.is_err()
-            && is_committing()
-            && let Ok(ClaimStatus::Completed(Some(stored))) = claim.try_acquire().await
-        {
-            // The handler has committed its effects, with this reply, before it failed.
-            return self.replay(stored).await;
-        }
-        if outcome.as_ref().is_err_and(HandlerError::is_unhandled) {
-            claim.set_unhandled();
-        }
-        if self.must_release(&outcome) {
-            return Disposition::Release;
-        }
-        let error = outcome.as_ref().err();
-        if let Some(kept) = self.keep_unheard(error) {
-            return kept;
-        }
-        let reply = self.encode(outcome.as_ref());
-        // A refusal under a derived key is not stored, because the sender's retry uses the same key.
-        let is_derived = self.request.message.headers.get(headers::DERIVED_KEY).is_some();
-        let is_final = error.is_none_or(|error| !error.class().is_retryable() && !is_derived);
-        match reply {
-            Some(reply) if is_final => self.store_and_publish(claim, reply).await,
-            reply => {
-                drop(claim);
-                self.publish(reply).await
-            }
-        }
-    }
-
-    /// Stores the reply first, so that it is not lost in a crash. If the store does not respond, the caller still receives
-    /// it before its deadline.
-    async fn store_and_publish(&self, mut claim: ClaimGuard<'_>, reply: Message) -> Disposition {
-        let content_type = reply.content_type.as_deref().unwrap_or_default();
-        let mut stored = StoredReply::new(content_type, reply.body.clone(), reply.headers.clone());
-        version::header::write(&mut stored.headers, self.request.format.version);
-        request_mark::write(&mut stored.headers, self.context);
-        let mut storing = pin!(async move {
-            if let Err(error) = claim.complete(Some(stored)).await {
-                tracing::error!(
-                    error = %Escaped(&error),
-                    "reply not stored; a repeated request will be handled again"
-                );
-            }
-        });
-        let time = self.context.time_to_reply().filter(|time| !time.is_zero());
-        let is_stored = timeout(time.unwrap_or(Duration::MAX), &mut storing).await.is_ok();
-        let rest = async {
-            if !is_stored {
-                storing.await;
-            }
-        };
-        tokio::join!(self.publish(Some(reply)), rest).0
-    }
-
-    async fn replay(&self, mut stored: StoredReply) -> Disposition {
-        self.server.count(Count::Replayed);
-        if let Err(error) = request_mark::check(&mut stored.headers, self.context) {
-            return self.publish(self.encode(Err(&error))).await;
-        }
-        let first = version::header::read(&stored.headers).ok().flatten().unwrap_or(1);
-        let now = self.request.format.version;
-        // Only versions that are converted into each other have the same reply.
-        if first != now
-            && !self.accepts.known.contains(&first)
-            && stored.headers.get(headers::ERROR_CLASS).is_none()
-        {
-            let why = format!(
-                "a request with this key has succeeded as version {first}, so it has no reply of version {now}"
-            );
-            let error = HandlerError::unsupported(why).with_code(codes::UNKNOWN_VERSION);
-            return self.publish(self.encode(Err(&error))).await;
-        }
-        let mut reply = Message::new(stored.body).with_content_type(stored.content_type);
-        reply.headers = stored.headers;
-        self.publish(Some(reply)).await
-    }
-
-    async fn run(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
+    pub(super) async fn run(&self, handler: &Handler<Body>) -> Result<Body, HandlerError> {
         let mut reply = None;
         let handling = async {
             let has = |name| self.request.message.headers.get(name).is_some();
@@ -286,11 +157,11 @@ impl Run<'_> {
         handling.await
     }
 
-    fn encode(&self, outcome: Result<&Body, &HandlerError>) -> Option<Message> {
+    pub(super) fn encode(&self, outcome: Result<&Body, &HandlerError>) -> Option<Message> {
         self.server.replies.encode(self.request.format.codec, self.request.message, outcome)
     }
 
-    async fn publish(&self, reply: Option<Message>) -> Disposition {
+    pub(super) async fn publish(&self, reply: Option<Message>) -> Disposition {
         let Some(mut reply) = reply else { return Disposition::Ack };
         if self.call.is_cancelled() {
             self.server.count(Count::Cancelled);

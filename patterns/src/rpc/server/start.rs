@@ -71,7 +71,7 @@ impl RpcServer {
         let of_commands = self.store.clone().filter(|_| self.bus == Some(Bus::Commands));
         let owners = Owners::start(of_commands, &self.service, handlers).await?;
         let names: Vec<_> = self.queues(naming).into_keys().collect();
-        let crowds = self.crowds(naming);
+        let (crowds, door) = (self.crowds(naming), self.door(naming));
         let topologies = self.shared_topologies(naming);
         // Together, because each waits for a node that is down.
         let queues = topologies.iter().map(|it| RequestQueue::declare(transport, naming, it));
@@ -142,6 +142,7 @@ impl RpcServer {
         };
         let mut runner = Runner::new(process, dead_letters, self.settings);
         runner.stores.extend(store);
+        runner.door = door;
         runner.admit(transport).await?;
         Ok(runner.run(Consumer::new(stream::select_all(consumers)), &label))
     }

@@ -27,7 +27,8 @@ use crate::{
     store::{
         Backlog, OutboxQuery, OutlookQuery, Store, Tenant,
         kinds::{
-            LINED_COMMAND, PARKED_TASK, RESUMED_TASK, SAGA, SAGA_MAIL, TASK_DISPATCH, TASK_MERGE,
+            LINE_HEAD, LINED_COMMAND, PARKED_TASK, RESUMED_TASK, SAGA, SAGA_MAIL, TASK_DISPATCH,
+            TASK_MERGE,
         },
     },
 };
@@ -39,7 +40,7 @@ pub(super) const QUIET_TIME: Duration = Duration::from_secs(1);
 const LIMIT_TIME: Duration = Duration::from_secs(20);
 
 /// Items that become work when they are due, or when other work ends.
-const WAITING_TASKS: [&str; 2] = [TASK_DISPATCH, LINED_COMMAND];
+const WAITING_TASKS: [&str; 3] = [TASK_DISPATCH, LINED_COMMAND, LINE_HEAD];
 const WAITING_SAGAS: [&str; 2] = [SAGA, SAGA_MAIL];
 
 #[derive(Debug, Default)]

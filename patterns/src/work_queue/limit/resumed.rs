@@ -1,17 +1,12 @@
 //! A task that has left its line. It stays in the store, with a lease, until it is settled.
 
 use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Mutex, atomic::Ordering},
     time::Duration,
 };
 
 use futures_util::TryFutureExt;
-use postrider_core::{
-    Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result, Settlement, SettlementSink,
-};
+use postrider_core::{Delivery, DeliveryInfo, Envelope, ErrorKind, Escaped, Result};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 use uuid::Uuid;
 
@@ -23,7 +18,7 @@ use super::{
 };
 use crate::{
     background::renewing,
-    consumer::{FromStore, Inlet},
+    consumer::{Acked, FromStore, Inlet},
     error::{HandlerError, codes},
     store::{
         Changes, Expected, Item, ItemChange,
@@ -107,8 +102,7 @@ impl Resumed {
         let delivery = Delivery::new(Arc::clone(&envelope), info, 0, Arc::clone(&acked) as _);
         let running = async {
             Box::pin(inlet.handle(delivery, &stored, slot)).await;
-            let (is_done, unrecorded) =
-                (acked.0.load(Ordering::Relaxed), &inlet.counters().unrecorded);
+            let (is_done, unrecorded) = (acked.is_acked(), &inlet.counters().unrecorded);
             unrecorded.fetch_add(is_done.into(), Ordering::Relaxed);
             if self.settle(&limiter, is_done).await {
                 unrecorded.fetch_sub(is_done.into(), Ordering::Relaxed);
@@ -167,14 +161,4 @@ async fn park_again(limiter: &Limiter, (key, version): (&str, u64), task: &Parke
     limiter.buckets.store.commit(changes).await?;
     limiter.buckets.lines.touch(task.line());
     Ok(())
-}
-
-/// Retries, postponements and dead letters are copies, so that all but a release end in an acknowledgement.
-#[derive(Debug, Default)]
-struct Acked(AtomicBool);
-
-impl SettlementSink for Acked {
-    fn settle(&self, _tag: u64, settlement: Settlement) {
-        self.0.store(settlement == Settlement::Ack, Ordering::Relaxed);
-    }
 }

@@ -27,7 +27,7 @@ use crate::{
     error::HandlerError,
     idempotency::StepHandler,
     message::status_queue,
-    store::{Changes, Store, Tenant},
+    store::{Changes, Store, Tenant, is_same},
     work_queue::{
         cancellation::CancelledTasks,
         report::Skipped,
@@ -155,6 +155,20 @@ impl Recorder {
             is_suspect: received.stored.is_some_and(|stored| stored.is_suspect),
             is_cancelled,
         };
+        if let Some(handed) =
+            received.stored.and_then(|it| it.admission.downcast_ref::<line::Handed>())
+            && is_first
+            && key_of(message).is_none()
+            && is_same(&handed.store, &self.shared.records.store)
+            && let (Some(record), Start::Run) =
+                delivery.start(Some(&handed.record.record), self.shared.records.now())
+        {
+            run.start_unrecorded(
+                Versioned { record, version: handed.record.version },
+                Arc::clone(&handed.sequel),
+            );
+            return Begun::Run(run);
+        }
         let started = async {
             match run.decide(&mut wait, |record, now| delivery.start(record, now)).await? {
                 (Some(record), Start::Run) => {

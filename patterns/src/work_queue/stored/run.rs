@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use super::{
     StoredStatus,
     edit::copy_of,
+    line::Sequel,
     presence::ActiveRuns,
     record::{Holder, Outcome, Output, Record},
     records::{Records, Versioned},
@@ -63,6 +64,12 @@ struct Inner {
     wait: StoreWait,
     /// The record as this run has last seen it, which saves a read.
     known: Mutex<Option<Versioned>>,
+    /// Set until a start is stored that was [left to the next commit](Run::start_unrecorded).
+    unrecorded: Mutex<Option<Versioned>>,
+    /// Set for a handed command.
+    sequel: Mutex<Option<Arc<Sequel>>>,
+    /// The record in its last commit, if that has included the sequel.
+    ending: Arc<Mutex<Option<Versioned>>>,
     envelope: Arc<Envelope>,
     queue: Arc<str>,
     /// Those before this attempt.
@@ -128,6 +135,9 @@ impl Run {
             codec,
             wait,
             known: Mutex::new(assumed),
+            unrecorded: Mutex::default(),
+            sequel: Mutex::default(),
+            ending: Arc::default(),
             envelope: Arc::clone(received.envelope),
             queue: Arc::clone(&received.info.queue),
             failures: received.info.failures,
@@ -168,6 +178,14 @@ impl Run {
         let record = self.update(wait, change).await?;
         let decision = lock(&last).take().expect("an update calls its change");
         Ok((record, decision))
+    }
+
+    /// Starts a [handed](super::line) command. Its handler has no effect without its commit, so that can store the start too.
+    /// `running` has the version of the stored record.
+    pub(super) fn start_unrecorded(&self, running: Versioned, sequel: Arc<Sequel>) {
+        *self.0.known() = Some(running.clone());
+        *lock(&self.0.unrecorded) = Some(running);
+        *lock(&self.0.sequel) = Some(sequel);
     }
 
     /// Gives the handler the checkpoint of a record.
@@ -242,6 +260,13 @@ impl Run {
             None => Ok(None),
         };
 
+        // The handler of a handed command succeeds only if its last commit has.
+        if let Some(done) = lock(&self.0.ending).take() {
+            lock(&self.0.sequel).iter().for_each(|sequel| sequel.set_committed());
+            *self.0.known() = Some(done);
+            self.set_settled();
+            return Ok(());
+        }
         let mut wait = self.0.wait.clone().outlasting_stop();
         self.update(&mut wait, |record, now| record?.complete(&outcome, now)).await?;
         self.set_settled();
@@ -254,6 +279,7 @@ impl Run {
             return Disposition::Ack;
         }
         let run = &*self.0;
+        Box::pin(run.record_start()).await;
         let settle = |record: Option<&Record>, now| {
             let error = lock(&run.error).clone();
             let attempt = Attempt {
@@ -308,6 +334,16 @@ impl Inner {
         lock(&self.known)
     }
 
+    /// Stores an unrecorded start, unless the record has changed. After a failure, only the count of attempts misses it.
+    async fn record_start(&self) {
+        let Some(Versioned { record, version }) = lock(&self.unrecorded).take() else { return };
+        let commit = async {
+            self.shared.records.store.commit(record.changes(&self.id, Some(version))?).await
+        };
+        let is_stored = commit.await.is_ok();
+        *self.known() = is_stored.then_some(Versioned { record, version: version + 1 });
+    }
+
     async fn update(
         &self,
         wait: &mut StoreWait,
@@ -348,9 +384,18 @@ impl Drop for Run {
 impl DurableKey for Inner {
     async fn read(&self) -> Result<Option<CompleteKey>, HandlerError> {
         // The handler is about to change the record.
-        self.known().take();
+        let is_first = self.known().take().is_some();
         let (shared, id, codec) = (Arc::clone(&self.shared), self.id.clone(), self.codec);
-        let current = patiently(&mut self.wait.clone(), || shared.records.read(&id)).await?;
+        let mut current = lock(&self.unrecorded).clone().filter(|_| is_first);
+        let (mut next_step, ending) = (None, Arc::clone(&self.ending));
+        let sequel = lock(&self.sequel).clone().filter(|_| current.is_some());
+        if let Some(sequel) = sequel {
+            next_step = sequel.take().await;
+        } else {
+            Box::pin(self.record_start()).await;
+            self.known().take();
+            current = patiently(&mut self.wait.clone(), || shared.records.read(&id)).await?;
+        }
         let is_open = |it: &Versioned| !it.record.status.is_final() && !it.record.has_cancellation;
         let Some(Versioned { record, version }) = current.filter(is_open) else {
             let why = "the task was cancelled, or has been completed already";
@@ -364,7 +409,13 @@ impl DurableKey for Inner {
             let within =
                 |(body, _): (Body, _)| Output::within(codec, body.bytes, shared.max_result_bytes);
             let done = record.done(&Ok(reply.map(within).transpose()?), shared.records.now());
-            Ok(Some(done.changes(&id, Some(version))?))
+            let Some(next_step) = next_step.clone() else {
+                return Ok(Some(done.changes(&id, Some(version))?));
+            };
+            // That step takes the place of the notice for the line.
+            let changes = next_step.item(done.put(&id, Some(version))?);
+            *lock(&ending) = Some(Versioned { record: done, version: version + 1 });
+            Ok(Some(changes))
         })))
     }
 }
@@ -396,6 +447,10 @@ impl StoredRun for Inner {
         }
         *lock(&self.checkpoint) = Some(data);
         if self.wait.is_stopping() { Err(HandlerError::postpone(Duration::ZERO)) } else { Ok(()) }
+    }
+
+    fn note_conflict(&self) {
+        lock(&self.ending).take();
     }
 
     fn note_failure(&self, error: &HandlerError, progress: Option<&str>) {

@@ -6,8 +6,8 @@ use futures_util::future::BoxFuture;
 
 use super::ServiceBuilder;
 use crate::{
-    Aggregate, Context, Entity, HandlerError, Postrider, Projection, Request, Result, RpcServer,
-    ViewRow,
+    Aggregate, Context, Entity, HandlerError, Postrider, Projection, Request, Result, Task,
+    ViewRow, Worker,
 };
 
 /// A command to an entity, for [`ServiceBuilder::decide`]. The derive `Command` implements it if it has the option `entity`.
@@ -30,15 +30,17 @@ pub(super) type Handling<C> = BoxFuture<'static, Result<<C as Request>::Reply, H
 
 /// For the derive `Command`.
 #[doc(hidden)]
-pub struct EntityHandler<C: Request>(
-    Box<dyn Fn(C, Postrider, Context) -> Handling<C> + Send + Sync>,
-);
+pub struct EntityHandler<C: Request> {
+    function: Box<dyn Fn(C, Postrider, Context) -> Handling<C> + Send + Sync>,
+    /// Whether it has no effect except for the commit with its reply.
+    pub is_pure: bool,
+}
 
 impl<C: Request> EntityHandler<C> {
     pub fn into_function(
         self,
     ) -> impl Fn(C, Postrider, Context) -> Handling<C> + Send + Sync + 'static {
-        self.0
+        self.function
     }
 }
 
@@ -73,7 +75,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     {
         const { assert_entity::<A, C>() };
         let decide = Arc::new(decide);
-        self.entity_command::<C>(move |command, post, context| {
+        self.entity_command::<C>(true, move |command, post, context| {
             let decide = Arc::clone(&decide);
             Box::pin(async move {
                 let decide = |entity: &mut Entity<A>| decide(entity, &command).map_err(Into::into);
@@ -82,14 +84,22 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
         })
     }
 
+    /// For the derive `Command`.
+    #[doc(hidden)]
+    pub fn pure_task<T: Task>(self, is_pure: bool) -> Self {
+        if is_pure { self.worker(T::QUEUE, Worker::pure::<T>) } else { self }
+    }
+
     pub(super) fn entity_command<C: EntityCommand>(
         mut self,
+        is_pure: bool,
         handler: impl Fn(C, Postrider, Context) -> Handling<C> + Send + Sync + 'static,
     ) -> Self {
         if let Err(error) = self.parts.post.store() {
             self.parts.error.get_or_insert(error.with_context("command", C::METHOD));
         }
-        C::route(self, EntityHandler(Box::new(handler))).command_server(RpcServer::atomic::<C>)
+        C::route(self, EntityHandler { function: Box::new(handler), is_pure })
+            .command_server(|server| server.atomic::<C>(is_pure))
     }
 
     /// Adds the projection that computes the rows `R`. It needs a store. Read them with [`Postrider::rows`].

@@ -151,7 +151,7 @@ impl<S: Clone + Send + Sync + 'static> ServiceBuilder<S> {
     {
         const { assert_entity::<A, C>() };
         let shared = Arc::new((pool.clone(), decide, Mutex::new(())));
-        self.entity_command::<C>(move |command, post, context| {
+        self.entity_command::<C>(false, move |command, post, context| {
             let shared = Arc::clone(&shared);
             Box::pin(async move {
                 let (pool, decide, turns) = &*shared;

@@ -8,6 +8,7 @@ mod indexes;
 mod lines;
 mod owners;
 mod rows;
+mod shortcuts;
 mod transfers;
 #[cfg(feature = "sealed")]
 mod unique;

@@ -56,9 +56,15 @@ enum Workload {
     Updates,
     /// The same, by all callers on one entity
     UpdatesOfOne,
-    /// Updates as commands through the broker
+    /// Updates as commands to a service in the same process
     Commands,
-    /// The same, by all callers to one entity
+    /// The same, by one caller
+    CommandsInTurn,
+    /// The same, by all callers to a service in another process
+    CommandsElsewhere,
+    /// Kept commands of one caller to one entity, until the last has ended
+    Line,
+    /// Commands by all callers to one entity
     CommandsToOne,
     /// A view from 100,000 and from a million events; fails if that takes over 15 times as long, or twice the memory
     Rebuild,
@@ -76,27 +82,39 @@ impl Workload {
     const fn count(self) -> u64 {
         match self {
             Self::Appends => 8_000,
-            Self::Loads | Self::Updates => 3_000,
-            Self::Commands => 1_500,
-            Self::UpdatesOfOne | Self::CommandsToOne => 320,
+            Self::Loads | Self::Updates | Self::Commands | Self::CommandsElsewhere => 3_000,
+            Self::CommandsInTurn => 1_000,
+            Self::UpdatesOfOne | Self::CommandsToOne | Self::Line => 320,
             Self::Rebuild => 1_000_000,
         }
     }
 
     const fn rivals(self) -> &'static [&'static str] {
         match self {
-            Self::Appends | Self::Loads | Self::Updates => &[RIVAL],
+            Self::Appends | Self::Loads | Self::Updates | Self::Commands | Self::CommandsInTurn => {
+                &[RIVAL]
+            }
             Self::UpdatesOfOne => &[RIVAL, "cqrs-es with backoff"],
-            Self::Commands | Self::CommandsToOne | Self::Rebuild => &[],
+            Self::CommandsElsewhere | Self::Line | Self::CommandsToOne | Self::Rebuild => &[],
         }
     }
 
     const fn target(self) -> Option<Target> {
         match self {
             Self::Appends => Some(Target::at_least(RIVAL, RATE, 2.0)),
-            Self::Loads => Some(Target::at_least(RIVAL, RATE, 1.0)),
+            Self::Loads | Self::Commands => Some(Target::at_least(RIVAL, RATE, 1.0)),
+            Self::CommandsInTurn => Some(Target::at_least(RIVAL, RATE, 0.5)),
             Self::Updates => Some(Target::at_least(RIVAL, RATE, 1.5)),
             _ => None,
+        }
+    }
+
+    /// The least ratio to 0.1.6.
+    const fn gain(self) -> f64 {
+        match self {
+            Self::CommandsElsewhere => 1.6,
+            Self::Line => 4.0,
+            _ => 0.95,
         }
     }
 }
@@ -144,16 +162,19 @@ impl Race<'_> {
         if self.args.rivals.is_some() && self.setting == Setting::Local {
             contestants.extend(self.workload.rivals());
         }
-        if self.args.earlier.is_some() && !self.workload.rivals().is_empty() {
+        if self.args.earlier.is_some() {
             contestants.push(EARLIER);
         }
         let mut metrics = vec![Metric::new(RATE, 0)];
-        if !matches!(self.workload, Workload::Appends | Workload::Loads) {
+        if !matches!(
+            self.workload,
+            Workload::Appends | Workload::Loads | Workload::CommandsElsewhere
+        ) {
             metrics.push(Metric::new("runs of the handler for each", 2));
         }
         let mut comparison = Comparison::new(self.title(), metrics, contestants.iter().copied())
             .with_targets(self.workload.target())
-            .with_targets([Target::at_least(EARLIER, RATE, 0.95)]);
+            .with_targets([Target::at_least(EARLIER, RATE, self.workload.gain())]);
         for (index, contestant) in in_turns(self.args.rounds.get(), &contestants) {
             comparison.record(index, self.measure(contestant, self.count()).await?);
         }

@@ -55,9 +55,9 @@ pub(crate) async fn run(run: &Run) -> Result<Vec<f64>> {
     }
     let post = Postrider::open(&run.url).await?;
     match &*run.workload {
-        "fill" | "rebuild" | "commands" | "commands-to-one" => {
-            crate::services::run(run, post).await
+        "appends" | "loads" | "updates" | "updates-of-one" => {
+            run.measure(Accounts(Repository::new(post.store()?))).await
         }
-        _ => run.measure(Accounts(Repository::new(post.store()?))).await,
+        _ => crate::services::run(run, post).await,
     }
 }

@@ -1,20 +1,22 @@
 //! The workloads of commands and rows.
 
+use std::{env, future::pending, process::Stdio, sync::atomic::Ordering};
+
 use postrider::{Entity, Projection, Recorded, ViewRow, prelude::*};
-use postrider_benches::process::resident_kib;
+use postrider_benches::process::{once, resident_kib};
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::{io::AsyncReadExt, time::sleep};
 
 use crate::{
-    own::{Account, Accounts},
-    workloads::{Bank, Booked, HISTORY, Result, Run, verify},
+    own::{Account, Accounts, NAME},
+    workloads::{Bank, Booked, DECISIONS, HISTORY, Result, Run, verify},
 };
 
 /// The events of a commit that fills the log, and the rows of a page.
 const BATCH: u64 = 1_000;
 
 #[derive(Serialize, Deserialize, Command)]
-#[command("book", entity = "account", reply = u64)]
+#[command("book", entity = "account", reply = u64, kept)]
 struct Book {
     cents: u64,
 }
@@ -38,7 +40,7 @@ impl ViewRow for Statement {
     }
 }
 
-/// An update is a command through the broker.
+/// An update is a command.
 struct Commands(Accounts, Postrider);
 
 impl Bank for Commands {
@@ -60,11 +62,43 @@ pub(crate) async fn run(run: &Run, post: Postrider) -> Result<Vec<f64>> {
     match &*run.workload {
         "fill" => fill(&post, accounts).await.map(|()| Vec::new()),
         "rebuild" => rebuild(&post, accounts).await,
+        "serve" => {
+            let _service = post.service("bank").decide(book).start().await?;
+            println!();
+            pending().await
+        }
+        "commands-elsewhere" => {
+            let mut service = once(env::current_exe()?, NAME);
+            service.args(["serve", &run.url, "0"]).stdout(Stdio::piped()).kill_on_drop(true);
+            let mut service = service.spawn()?;
+            service.stdout.as_mut().ok_or("the service has no output")?.read_u8().await?;
+            let mut figures = run.measure(Commands(Accounts(post.entities()?), post)).await?;
+            service.kill().await?;
+            // The other process has run the handler.
+            figures.truncate(1);
+            Ok(figures)
+        }
+        "line" => line(&post, run.count).await,
         _ => {
             let _service = post.service("bank").decide(book).start().await?;
             run.measure(Commands(Accounts(post.entities()?), post)).await
         }
     }
+}
+
+/// Returns commands a second, and the runs of the handler for each.
+async fn line(post: &Postrider, count: u64) -> Result<Vec<f64>> {
+    let _service = post.service("bank").decide(book).start().await?;
+    post.result(&post.send_kept("warm", &Book { cents: 1 }).await?).await?;
+    DECISIONS.store(0, Ordering::Relaxed);
+    let began = post.store()?.env().now();
+    for cents in 1..count {
+        post.send_kept("1", &Book { cents }).await?;
+    }
+    let balance = post.result(&post.send_kept("1", &Book { cents: count }).await?).await?;
+    let seconds = began.elapsed().as_secs_f64();
+    verify(balance, (1..=count).sum())?;
+    Ok(vec![count as f64 / seconds, DECISIONS.load(Ordering::Relaxed) as f64 / count as f64])
 }
 
 /// Writes the first event of each account, then the second, and so on. So a batch of the rebuild has no row twice.

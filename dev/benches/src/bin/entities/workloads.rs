@@ -21,7 +21,7 @@ pub(crate) const CALLERS: u32 = 16;
 /// The number of events of an ordinary account.
 pub(crate) const HISTORY: u64 = 10;
 
-static DECISIONS: AtomicU64 = AtomicU64::new(0);
+pub(crate) static DECISIONS: AtomicU64 = AtomicU64::new(0);
 
 /// About 200 bytes of JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -75,14 +75,15 @@ impl Run {
         // Opens the connections and prepares the statements.
         let warm_up =
             |bank: Arc<_>, n| async move { Bank::update(&*bank, &format!("warm-{n}"), 1).await };
-        callers(&bank, u64::from(CALLERS) * 4, warm_up).await?;
+        callers(&bank, CALLERS, u64::from(CALLERS) * 4, warm_up).await?;
         match &*self.workload {
             "appends" => appends(&bank, self.count.div_ceil(HISTORY)).await,
             "loads" => loads(&bank, self.count).await,
-            "updates" | "commands" => {
-                updates(&bank, self.count, self.count.div_ceil(HISTORY)).await
+            "updates" | "commands" | "commands-elsewhere" => {
+                updates(&bank, CALLERS, self.count, self.count.div_ceil(HISTORY)).await
             }
-            "updates-of-one" | "commands-to-one" => updates(&bank, self.count, 1).await,
+            "commands-in-turn" => updates(&bank, 1, self.count, self.count.div_ceil(HISTORY)).await,
+            "updates-of-one" | "commands-to-one" => updates(&bank, CALLERS, self.count, 1).await,
             other => Err(format!("there is no workload `{other}`").into()),
         }
     }
@@ -98,17 +99,22 @@ async fn loads(bank: &Arc<impl Bank>, count: u64) -> Result<Vec<f64>> {
     const EVENTS: u64 = 100;
     let accounts = count.div_ceil(50);
     create(bank, accounts, 1, EVENTS).await?;
-    let rate = callers(bank, count, move |bank, n| async move {
+    let rate = callers(bank, CALLERS, count, move |bank, n| async move {
         verify(bank.load(&(n % accounts).to_string()).await?, EVENTS)
     });
     Ok(vec![rate.await?])
 }
 
-async fn updates(bank: &Arc<impl Bank>, count: u64, accounts: u64) -> Result<Vec<f64>> {
+async fn updates(
+    bank: &Arc<impl Bank>,
+    at_once: u32,
+    count: u64,
+    accounts: u64,
+) -> Result<Vec<f64>> {
     create(bank, accounts, 1, HISTORY).await?;
     DECISIONS.store(0, Ordering::Relaxed);
     // With different amounts, a repeated update does not hide a lost one.
-    let rate = callers(bank, count, move |bank, n| async move {
+    let rate = callers(bank, at_once, count, move |bank, n| async move {
         bank.update(&(n % accounts).to_string(), n + 1).await
     });
     let rate = rate.await?;
@@ -117,7 +123,7 @@ async fn updates(bank: &Arc<impl Bank>, count: u64, accounts: u64) -> Result<Vec
 }
 
 async fn create(bank: &Arc<impl Bank>, accounts: u64, commits: u64, events: u64) -> Result<f64> {
-    callers(bank, accounts, move |bank, n| async move {
+    callers(bank, CALLERS, accounts, move |bank, n| async move {
         bank.create(&n.to_string(), commits, events).await
     })
     .await
@@ -141,13 +147,14 @@ pub(crate) fn verify(cents: u64, expected: u64) -> Result {
 /// Runs `operation` for each number below `count`, and returns operations a second. Each caller is a task, as in a server.
 async fn callers<B: Bank, F: Future<Output = Result> + Send>(
     bank: &Arc<B>,
+    at_once: u32,
     count: u64,
     operation: impl Fn(Arc<B>, u64) -> F + Copy + Send + 'static,
 ) -> Result<f64> {
     let next = Arc::new(AtomicU64::new(0));
     let began = Instant::now();
     let mut tasks = JoinSet::new();
-    for _ in 0..CALLERS {
+    for _ in 0..at_once {
         let bank = Arc::clone(bank);
         let next = Arc::clone(&next);
         tasks.spawn(async move {

@@ -2,7 +2,8 @@
 //!
 //! Each type of command has its own queue, so no broker can order them. They wait in the store instead, in the *line* of their
 //! entity. A relay publishes the first one, which is then the *head*, and the next one when that task has an
-//! answer or was cancelled. After any other failure, the head holds its line.
+//! answer or was cancelled. After any other failure, the head holds its line. A command for `decide` can be [handed](handing) to a
+//! worker in place of its publication.
 //!
 //! | item | written by | means |
 //! |---|---|---|
@@ -13,7 +14,9 @@
 //! Senders and workers write only items with keys of their own, so they never conflict with each other.
 
 mod advance;
+mod handing;
 mod status;
+mod steps;
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -23,6 +26,7 @@ use postrider_core::{Envelope, Result};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub(super) use self::handing::{Handed, Sequel};
 pub(crate) use self::{
     advance::Lines,
     status::{HeldLine, unattended_since},
@@ -42,7 +46,7 @@ use crate::{
 const HOLDING: Uuid = Uuid::from_u128(0x706f_7374_7269_8465_b220_686f_6c64_696e);
 
 /// The stored form of a head.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) task: String,
     since: DateTime<Utc>,
@@ -51,9 +55,20 @@ pub(super) struct Head {
     envelope: Option<Bytes>,
     #[serde(default)]
     tenant: Tenant,
+    /// The end of the lease of a head that was [handed](handing) to a worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    handed_until: Option<DateTime<Utc>>,
 }
 
 impl Head {
+    /// Returns its check at this time. That of a handed head is at the end of its lease, and has an owner, as a claimed one.
+    fn check(&self, line: Uuid, time: DateTime<Utc>) -> ItemChange {
+        match self.handed_until {
+            Some(end) => check_at(line, &self.task, end).owned_by(line),
+            None => check_at(line, &self.task, time),
+        }
+    }
+
     /// Returns the encoded message, unless the task was changed after its publication.
     fn copy(&self, record: &Record) -> Option<&Bytes> {
         self.envelope.as_ref().filter(|_| record.generation == 0 && record.edit.is_none())
