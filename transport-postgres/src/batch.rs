@@ -18,6 +18,17 @@ const SEND: &str = "select * from postrider_broker.send($1, $2, $3, $4, $5, $6, 
 static SEND_SINGLE: LazyLock<String> =
     LazyLock::new(|| format!("{} select * from sent", single::SEND));
 
+/// `$10` has the positions of the durable messages. If no queue wants one, as is usual for the result of a command, the others do
+/// not wait for the disk.
+static SEND_MIXED: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "with sent as ({SEND}) select *, (
+            select postrider_broker.skip_flush()::text
+            where not exists (select from sent where outcome = 'stored' and positions && $10)
+        ) from sent"
+    )
+});
+
 /// A message that its publisher has encoded.
 #[derive(Debug)]
 pub(crate) struct Prepared {
@@ -102,6 +113,13 @@ async fn execute(
     ];
     let is_single = matches!(batch, [one] if one.is_ordinary()) && single::is_worthwhile(session);
     if !has_records {
+        let numbered = batch.iter().zip(1..);
+        let durable: Vec<i32> =
+            numbered.filter_map(|(it, n)| it.envelope.message.durable.then_some(n)).collect();
+        if (1..batch.len()).contains(&durable.len()) {
+            let values = [&messages[..], &[&durable]].concat();
+            return session.query_until(deadline, Lane::Publishing, &SEND_MIXED, &values).await;
+        }
         let sql = if is_single { SEND_SINGLE.as_str() } else { SEND };
         return session.query_until(deadline, Lane::Publishing, sql, &messages).await;
     }

@@ -91,6 +91,10 @@ impl Holdings {
             && self.end.is_none()
     }
 
+    pub(crate) fn has_only_acknowledgements(&self) -> bool {
+        !self.acknowledged.is_empty() && self.returned.is_empty() && self.surplus.is_empty()
+    }
+
     /// Gives up late messages beyond the window. Returns when to call it again.
     pub(crate) fn shrink(&mut self, now: Instant) -> Option<Instant> {
         if now >= self.buffer.front()?.1 + MAX_DELAY {

@@ -54,6 +54,8 @@ struct Progress {
     timeout_at: Option<Instant>,
     shrink_at: Option<Instant>,
     gather_until: Option<Instant>,
+    /// Until then, the next claim is expected soon, because the last one has returned several messages.
+    busy_until: Option<Instant>,
     leaving_some_since: Option<Instant>,
     /// Whether it has returned messages that still wait for other consumers.
     has_returned: bool,
@@ -307,7 +309,13 @@ impl Subscription {
         let has_news = progress.claim_at.is_some_and(|at| at <= now)
             || self.signal.has_messages.load(Ordering::Acquire);
         let is_hungry = has_news && wanted >= state.buffer.len().min(MAX_BATCH);
-        if state.may_gather()
+        // The acknowledgements can go with that claim, as long as the server knows that there is room.
+        let awaits_claim = progress.busy_until.is_some_and(|until| now < until)
+            && !has_news
+            && !is_cancelled
+            && state.has_only_acknowledgements()
+            && 2 * (kept + state.acknowledged.len()) <= state.window.min;
+        if (state.may_gather() || awaits_claim)
             && !is_hungry
             && now < *progress.gather_until.get_or_insert(now + GATHER_TIME)
         {
@@ -356,6 +364,9 @@ impl Subscription {
             progress.is_prepared = true;
             let now = self.session.env.now();
             self.buffer(claimed, now);
+            if claimed.len() > 1 {
+                progress.busy_until = Some(now + GATHER_TIME);
+            }
             let more_in = outlook.get::<_, Option<i64>>("more_in");
             progress.claim_at = more_in.map(|ms| now + Duration::from_millis(ms.unsigned_abs()));
             let leaves_some = outlook.get("leaves_some");
