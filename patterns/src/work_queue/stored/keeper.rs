@@ -225,7 +225,7 @@ impl Work {
         };
         let [tasks, keys] = [TASK, TASK_KEY].map(|kind| self.duty(kind));
         tokio::join!(
-            tasks.run(never, || tasks.sweep_with(CLEANUP_LEASE, unless_awaited)),
+            tasks.run(never, || tasks.sweep_many_with(CLEANUP_LEASE, unless_awaited)),
             keys.run(never, || key_end::sweep(&keys)),
             join_all([TASK_SPARE, TASK_WORKER, TASK_ANSWER, CHANGE].map(sweep)),
         );
