@@ -1,5 +1,6 @@
 //! Blanks the stored replies of an erased entity. Their keys stay, so that a repeated command has no effect.
 
+use chrono::{DateTime, Utc};
 use postrider_core::{HeaderValue, Result};
 use uuid::Uuid;
 
@@ -22,6 +23,9 @@ pub(crate) const STEP: &str = "postrider-step-mark";
 
 const BY_ENTITY: usize = 0;
 
+/// The replies of one commit. Other writers wait for it.
+const PAGE: usize = 2_000;
+
 impl StoredReply {
     pub(super) fn entity(&self) -> Option<Uuid> {
         self.headers.get(ENTITY).and_then(HeaderValue::as_text)?.parse().ok()
@@ -40,8 +44,10 @@ impl StoredReply {
     }
 }
 
-pub(super) fn index_keys(entity: Option<Uuid>) -> IndexKeys {
-    entity.into_iter().fold(IndexKeys::default(), |keys, entity| keys.with(BY_ENTITY, entity))
+/// With the time, an erasure meets the replies in the order in which they were written, and so changes each page of a database once.
+pub(super) fn index_keys(entity: Option<Uuid>, due: Option<DateTime<Utc>>) -> IndexKeys {
+    let key = entity.map(|it| IndexKey(it.as_bytes().to_vec()).time(due.unwrap_or_default()));
+    key.into_iter().fold(IndexKeys::default(), |keys, key| keys.with(BY_ENTITY, key))
 }
 
 /// Returns the key of the item that an erasure leaves for the step of a saga. The IDs of a step and its undo both begin with `RUN/STEP`.
@@ -58,7 +64,7 @@ pub(crate) async fn erase_replies(
     mark: &(dyn Fn(&str) -> ItemChange + Sync),
 ) -> Result<()> {
     let range = Range::new(IDEMPOTENCY_KEY, BY_ENTITY, IndexKey(entity.as_bytes().to_vec()));
-    change_all(store, &range, &mut |item| {
+    change_all(store, range.search(PAGE), &mut |item| {
         let (blanking, replies) = stored_key::erasure(item, entity)?;
         let marks = replies.iter().filter_map(|reply| reply.headers.get(STEP)?.as_text());
         Ok(marks.map(mark).fold(Changes::new().item(blanking), Changes::item))

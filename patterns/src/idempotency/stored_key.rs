@@ -191,7 +191,7 @@ impl StoredKey {
         })?;
         Ok(ItemChange::put(IDEMPOTENCY_KEY, &self.key, data)
             .due_at(due)
-            .indexed_by(index_keys(entity)))
+            .indexed_by(index_keys(entity, Some(due))))
     }
 }
 
@@ -211,8 +211,8 @@ pub(super) fn erasure(
         }
         left = left.or(reply.entity());
     }
-    let put =
-        ItemChange::put(IDEMPOTENCY_KEY, &item.key, encode(&record)?).indexed_by(index_keys(left));
+    let put = ItemChange::put(IDEMPOTENCY_KEY, &item.key, encode(&record)?)
+        .indexed_by(index_keys(left, item.due));
     Ok((ItemChange { due: item.due, ..put.expect(Expected::Version(item.version)) }, erased))
 }
 

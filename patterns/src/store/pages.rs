@@ -3,7 +3,7 @@
 use postrider_core::{ErrorKind, Result};
 use tokio::time::sleep;
 
-use super::{BATCH, Changes, Item, ItemQuery, ItemSearch, Position, Range, Store};
+use super::{Changes, Item, ItemQuery, ItemSearch, Position, Store};
 
 /// The pause after a page is this multiple of the time that reading it has taken.
 const PAUSE_FACTOR: u32 = 4;
@@ -165,27 +165,48 @@ pub(crate) async fn visit_items(
     Ok(())
 }
 
-/// Commits the changes for the items of a range, page by page. After a conflict, it reads that page again.
+type Change<'a> = dyn FnMut(&Item) -> Result<Changes> + Send + 'a;
+
+/// Commits the changes for the items of a search, page by page. After a conflict, it reads that page again.
 pub(crate) async fn change_all(
     store: &dyn Store,
-    range: &Range,
-    change: &mut (dyn FnMut(&Item) -> Result<Changes> + Send),
+    mut search: ItemSearch,
+    change: &mut Change<'_>,
 ) -> Result<()> {
-    let mut search = range.search(BATCH);
+    let (mut changes, mut next) = changes_of(store, &search, change).await?;
     loop {
-        let page = store.search(&search).await?;
-        let mut changes = Changes::new();
-        for found in &page {
-            changes = changes.and(change(&found.item)?);
-        }
-        if !changes.is_empty() {
-            match store.commit(changes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict => continue,
-                committed => committed?,
+        let committing =
+            async { if changes.is_empty() { Ok(()) } else { store.commit(changes).await } };
+        // The next page is prepared meanwhile.
+        let preparing = async {
+            match next {
+                Some(next) => Some((changes_of(store, &next, change).await, next)),
+                None => None,
             }
-        }
-        if !search.advance(&page) {
-            return Ok(());
-        }
+        };
+        (changes, next) = match tokio::join!(committing, preparing) {
+            (Err(error), _) if error.kind() == ErrorKind::Conflict => {
+                changes_of(store, &search, change).await?
+            }
+            (committed, None) => return committed,
+            (committed, Some((prepared, later))) => {
+                search = later;
+                committed.and(prepared)?
+            }
+        };
     }
+}
+
+/// Returns the changes for one page, and the search for the next.
+async fn changes_of(
+    store: &dyn Store,
+    search: &ItemSearch,
+    change: &mut Change<'_>,
+) -> Result<(Changes, Option<ItemSearch>)> {
+    let (page, mut next) = (store.search(search).await?, search.clone());
+    let mut changes = Changes::new();
+    for found in &page {
+        changes = changes.and(change(&found.item)?);
+    }
+    Ok((changes, next.advance(&page).then_some(next)))
 }

@@ -119,7 +119,7 @@ impl<'a> CommandErasure<'a> {
             }
             record.erased(records.now()).changes(&item.key, Some(version))
         };
-        change_all(&*records.store, &range, &mut erase).await
+        change_all(&*records.store, range.search(BATCH), &mut erase).await
     }
 
     /// Erases a page of the commands in the line. Returns whether more may follow.
