@@ -300,8 +300,12 @@ impl Counters {
         self.is_sequential.store(is_sequential, Ordering::Relaxed);
     }
 
+    pub(super) fn is_sequential(&self) -> bool {
+        self.is_sequential.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn capacity(&self, max: u64) -> u64 {
-        if self.is_sequential.load(Ordering::Relaxed) { max.min(1) } else { max }
+        if self.is_sequential() { max.min(1) } else { max }
     }
 
     pub(crate) fn add_unfinished(&self, id: &str) {

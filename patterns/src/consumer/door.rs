@@ -111,10 +111,8 @@ impl Pass {
         let (runtime, acked) = (door.runtime.clone(), Arc::new(Acked::default()));
         let delivery = Delivery::new(envelope, DeliveryInfo::first(queue), 0, acked.clone());
         let handling = around(Box::pin(async move {
-            match stored {
-                Some(stored) => door.inlet.handle(delivery, &stored, slot).await,
-                None => door.inlet.handle_received(delivery, slot).await,
-            }
+            door.inlet.runner.record_received(&delivery);
+            door.inlet.run(delivery, stored.as_ref(), slot).await;
             acked.is_acked()
         }));
         runtime.spawn(boxed(async move {

@@ -67,11 +67,13 @@ impl Inlet {
         self.slot_during_stop().await.filter(|_| !self.is_stopped())
     }
 
-    /// Returns a handler that is free now, unless the loop is paused or stops.
+    /// Returns a handler that is free now, unless the loop is paused, stops, or runs a suspect alone.
     pub(super) fn try_slot(&self) -> Option<OwnedSemaphorePermit> {
         let Runner { pause, control, counters, .. } = &*self.runner;
-        let is_open =
-            pause.is_open() && !control.stop.is_cancelled() && counters.paused.first().is_none();
+        let is_open = pause.is_open()
+            && !control.stop.is_cancelled()
+            && counters.paused.first().is_none()
+            && !counters.is_sequential();
         is_open.then(|| Arc::clone(&self.slots).try_acquire_owned().ok())?
     }
 
@@ -108,7 +110,7 @@ impl Inlet {
         self.run(delivery, None, slot).await;
     }
 
-    async fn run(
+    pub(super) async fn run(
         &self,
         delivery: Delivery,
         stored: Option<&FromStore>,

@@ -9,26 +9,30 @@ use uuid::Uuid;
 use super::{Origin, repository::PAGE};
 use crate::{
     idempotency::erasure::step_mark,
+    message::derived_id,
     store::{Changes, EventQuery, ItemChange, Store, kinds::ERASED_STEP},
 };
 
 /// One life of an entity, by the ID of its first event.
 #[derive(Clone, Copy)]
-pub(super) struct Life(Uuid);
+pub(super) struct Life<'a> {
+    stream: &'a str,
+    first_event: Uuid,
+}
 
-impl Life {
-    pub(super) async fn of(store: &dyn Store, stream: &str) -> Result<Self> {
+impl<'a> Life<'a> {
+    pub(super) async fn of(store: &dyn Store, stream: &'a str) -> Result<Self> {
         let first = store.events(&EventQuery::stream(stream, 1)).await?.pop();
-        Ok(Self(first.map(|event| event.id).unwrap_or_default()))
+        Ok(Self { stream, first_event: first.map(|event| event.id).unwrap_or_default() })
     }
 
-    pub(super) fn mark(self, key: &str) -> ItemChange {
-        ItemChange::put(ERASED_STEP, key, self.0.as_bytes().to_vec())
+    pub(super) fn mark(self, step: &str) -> ItemChange {
+        ItemChange::put(ERASED_STEP, key(step, self.stream), self.first_event.as_bytes().to_vec())
     }
 
     /// Marks the steps that have recorded events. Their replies may have expired. Not cancellation safe, but idempotent.
-    pub(super) async fn mark_steps(self, store: &dyn Store, stream: &str) -> Result<()> {
-        let mut query = EventQuery::stream(stream, 10 * PAGE).limited();
+    pub(super) async fn mark_steps(self, store: &dyn Store) -> Result<()> {
+        let mut query = EventQuery::stream(self.stream, 10 * PAGE).limited();
         query.needs_origins = true;
         loop {
             let events = store.events(&query).await?;
@@ -55,6 +59,13 @@ pub(super) async fn is_of_earlier_life(
     stream: &str,
     undo: &str,
 ) -> Result<bool> {
-    let Some(mark) = store.item(ERASED_STEP, &step_mark(undo)).await? else { return Ok(false) };
-    Ok(*mark.data != *Life::of(store, stream).await?.0.as_bytes())
+    let Some(mark) = store.item(ERASED_STEP, &key(&step_mark(undo), stream)).await? else {
+        return Ok(false);
+    };
+    Ok(*mark.data != *Life::of(store, stream).await?.first_event.as_bytes())
+}
+
+/// With the stream, because one step can record events of several entities.
+fn key(step: &str, stream: &str) -> String {
+    derived_id([step, stream].map(str::as_bytes)).to_string()
 }

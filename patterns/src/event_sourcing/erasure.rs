@@ -70,7 +70,7 @@ impl<A: Aggregate> Repository<A> {
         let life = Life::of(&*self.store, &stream).await?;
         // A step that comes in between still has its reply.
         tokio::try_join!(
-            life.mark_steps(&*self.store, &stream),
+            life.mark_steps(&*self.store),
             self.erase_commands(id, life, &mut commands)
         )?;
         let names = commands_of(&*self.store, A::TYPE).await?;
@@ -110,7 +110,7 @@ impl<A: Aggregate> Repository<A> {
     async fn erase_commands(
         &self,
         id: &str,
-        life: Life,
+        life: Life<'_>,
         commands: &mut CommandErasure<'_>,
     ) -> Result<()> {
         Box::pin(commands.run()).await?;

@@ -50,7 +50,7 @@ pub(super) fn index_keys(entity: Option<Uuid>, due: Option<DateTime<Utc>>) -> In
     key.into_iter().fold(IndexKeys::default(), |keys, key| keys.with(BY_ENTITY, key))
 }
 
-/// Returns the key of the item that an erasure leaves for the step of a saga. The IDs of a step and its undo both begin with `RUN/STEP`.
+/// Identifies the step of a saga in the marks of an erasure. The IDs of a step and its undo both begin with `RUN/STEP`.
 pub(crate) fn step_mark(command_id: &str) -> String {
     let mut parts = command_id.split('/').map(str::as_bytes);
     let (run, step) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());

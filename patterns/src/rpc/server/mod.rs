@@ -131,7 +131,7 @@ impl RpcServer {
         self
     }
 
-    /// Makes all commands pass the broker, for example because a queue of your own is bound to them.
+    /// Makes all commands of `send` pass the broker, for example because a queue of your own is bound to them.
     ///
     /// By default, a command for `ServiceBuilder::decide` that is sent on this server's connection goes straight to a free handler.
     pub const fn always_through_broker(mut self) -> Self {

@@ -46,6 +46,10 @@ impl Run<'_> {
         keys: &DurableIdempotencyStore,
         key: &ClaimedKey,
     ) -> Disposition {
+        // Its refusal is not stored, so only a claim keeps an earlier copy from succeeding afterwards.
+        if self.has_derived_key() {
+            return Box::pin(self.reply_once(handler, claim)).await;
+        }
         // A chosen key is often a repeat, which middleware should not see.
         let is_new =
             self.request.command_id == self.context.message_id() && !self.received.info.redelivered;
@@ -159,8 +163,11 @@ impl Run<'_> {
 
     /// A refusal under a derived key is not stored, because the sender's retry uses the same key.
     fn is_final(&self, error: Option<&HandlerError>) -> bool {
-        let is_derived = self.request.message.headers.get(headers::DERIVED_KEY).is_some();
-        error.is_none_or(|error| !error.class().is_retryable() && !is_derived)
+        error.is_none_or(|error| !error.class().is_retryable() && !self.has_derived_key())
+    }
+
+    fn has_derived_key(&self) -> bool {
+        self.request.message.headers.get(headers::DERIVED_KEY).is_some()
     }
 
     /// Completes or releases the key, and answers.

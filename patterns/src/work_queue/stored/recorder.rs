@@ -155,8 +155,7 @@ impl Recorder {
             is_suspect: received.stored.is_some_and(|stored| stored.is_suspect),
             is_cancelled,
         };
-        if let Some(handed) =
-            received.stored.and_then(|it| it.admission.downcast_ref::<line::Handed>())
+        if let Some(handed) = line::Handed::take(received)
             && is_first
             && key_of(message).is_none()
             && is_same(&handed.store, &self.shared.records.store)
@@ -165,7 +164,7 @@ impl Recorder {
         {
             run.start_unrecorded(
                 Versioned { record, version: handed.record.version },
-                Arc::clone(&handed.sequel),
+                handed.sequel,
             );
             return Begun::Run(run);
         }

@@ -66,6 +66,8 @@ struct Inner {
     known: Mutex<Option<Versioned>>,
     /// Set until a start is stored that was [left to the next commit](Run::start_unrecorded).
     unrecorded: Mutex<Option<Versioned>>,
+    /// Whether that start was not stored, for example because the task was edited first. A delivery from its queue then decides.
+    is_overtaken: AtomicBool,
     /// Set for a handed command.
     sequel: Mutex<Option<Arc<Sequel>>>,
     /// The record in its last commit, if that has included the sequel.
@@ -136,6 +138,7 @@ impl Run {
             wait,
             known: Mutex::new(assumed),
             unrecorded: Mutex::default(),
+            is_overtaken: AtomicBool::new(false),
             sequel: Mutex::default(),
             ending: Arc::default(),
             envelope: Arc::clone(received.envelope),
@@ -268,7 +271,15 @@ impl Run {
             return Ok(());
         }
         let mut wait = self.0.wait.clone().outlasting_stop();
-        self.update(&mut wait, |record, now| record?.complete(&outcome, now)).await?;
+        let is_handed = lock(&self.0.sequel).is_some();
+        let may_end = |record: &&Record| {
+            !is_handed || record.holder == Some(self.0.holder) || record.status.is_final()
+        };
+        let complete =
+            |record: Option<&Record>, now| record.filter(may_end)?.complete(&outcome, now);
+        if self.update(&mut wait, complete).await?.is_some_and(|it| !it.status.is_final()) {
+            return Err(HandlerError::postpone(Duration::ZERO));
+        }
         self.set_settled();
         Ok(())
     }
@@ -280,6 +291,14 @@ impl Run {
         }
         let run = &*self.0;
         Box::pin(run.record_start()).await;
+        let disposition = match disposition {
+            Disposition::Retry(_) | Disposition::DeadLetter(_)
+                if run.is_overtaken.load(Ordering::Relaxed) =>
+            {
+                Disposition::Postpone(Duration::ZERO)
+            }
+            other => other,
+        };
         let settle = |record: Option<&Record>, now| {
             let error = lock(&run.error).clone();
             let attempt = Attempt {
@@ -334,13 +353,14 @@ impl Inner {
         lock(&self.known)
     }
 
-    /// Stores an unrecorded start, unless the record has changed. After a failure, only the count of attempts misses it.
+    /// Stores an unrecorded start, unless the record has changed.
     async fn record_start(&self) {
         let Some(Versioned { record, version }) = lock(&self.unrecorded).take() else { return };
         let commit = async {
             self.shared.records.store.commit(record.changes(&self.id, Some(version))?).await
         };
         let is_stored = commit.await.is_ok();
+        self.is_overtaken.store(!is_stored, Ordering::Relaxed);
         *self.known() = is_stored.then_some(Versioned { record, version: version + 1 });
     }
 
@@ -401,6 +421,9 @@ impl DurableKey for Inner {
             let why = "the task was cancelled, or has been completed already";
             return Err(HandlerError::new(ErrorClass::Cancelled, why));
         };
+        if self.is_overtaken.load(Ordering::Relaxed) {
+            return Err(HandlerError::postpone(Duration::ZERO));
+        }
         if record.is_dead() && line_of(&self.envelope.message).is_some() {
             // A duplicate was dead-lettered during this run, and the next command may have started. A commit would be out of order.
             return Err(HandlerError::postpone(Duration::ZERO));

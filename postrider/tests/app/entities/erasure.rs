@@ -276,3 +276,41 @@ async fn an_undo_changes_no_entity_with_an_erased_id() -> anyhow::Result<()> {
     assert_eq!((accounts.load("ann").await?.version(), accounts.load("refunds").await?.0), (0, 1));
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_undo_is_due_if_only_another_entity_of_its_step_was_erased() -> anyhow::Result<()> {
+    #[derive(Serialize, Deserialize, Saga)]
+    #[saga("order")]
+    struct Order;
+
+    #[derive(Serialize, Deserialize, Command)]
+    #[command("share", entity = "account")]
+    struct Share;
+
+    async fn share(post: Postrider, _: Share) -> Result<(), HandlerError> {
+        let accounts = post.entities::<Account>()?;
+        let mut changes = Changes::new();
+        for id in ["ann", "ben"] {
+            let mut account = accounts.load(id).await?;
+            account.record(Booked(5));
+            changes = changes.and(accounts.changes(&account)?);
+        }
+        post.commit_reply(changes, ()).await
+    }
+
+    async fn order(saga: Saga, _: Order) -> Result<(), HandlerError> {
+        saga.command("ann", &Share).undo(&Book(-5)).await?;
+        saga.sleep(10 * SECOND).await;
+        Err(HandlerError::rejected("NO", "declined"))
+    }
+
+    let post = connect();
+    let _service = post.service("bank").decide(book).command(share).saga_fn(order).start().await?;
+    let (saga, accounts) = (post.saga("1"), post.entities::<Account>()?);
+    saga.start(&Order).await?;
+    sleep(SECOND).await;
+    accounts.erase("ben", Changes::new()).await?;
+    saga.result().await.unwrap_err();
+    assert_eq!(accounts.load("ann").await?.version(), 2);
+    Ok(())
+}

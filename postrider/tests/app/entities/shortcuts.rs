@@ -2,20 +2,40 @@
 
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
-use futures_util::{FutureExt, future::try_join_all};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, try_join_all},
+};
 use postrider::{
-    Defaults, RpcServer, StoredStatus,
+    ChangeOutcome, Defaults, RpcServer, StoredStatus,
     core::{
         Binding, Consumer, ConsumerOptions, Envelope, PublisherExt, PublisherOptions, Queue,
         Topology,
     },
-    middleware::RateLimit,
+    middleware::{Middleware, Next, RateLimit},
     operations::Fleet,
     store::ItemQuery,
 };
 use tokio::time::{sleep, timeout};
 
 use super::*;
+
+/// Lets each message wait for some seconds.
+#[derive(Debug)]
+struct Slow(u32);
+
+impl Middleware for Slow {
+    fn handle<'s: 'f, 'c: 'f, 'n: 'f, 'f>(
+        &'s self,
+        context: &'c Context,
+        next: Next<'n>,
+    ) -> BoxFuture<'f, Result<(), HandlerError>> {
+        Box::pin(async move {
+            next.wait_for(sleep(self.0 * SECOND)).await?;
+            next.run(context).await
+        })
+    }
+}
 
 /// Returns a client with the same broker and store, as another process has.
 fn elsewhere(post: &Postrider) -> Postrider {
@@ -93,7 +113,7 @@ async fn a_repeat_that_looks_new_gets_the_first_reply() -> anyhow::Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_command_outlives_its_sender_and_a_stop_passes_it_on() -> anyhow::Result<()> {
     let post = connect();
-    let limited = Defaults::new().with(RateLimit::new(1, 5 * SECOND)).on(post.transport());
+    let limited = Defaults::new().with(Slow(5)).on(post.transport());
     let limited = Postrider::new(&limited).with_store(post.store()?);
     let service = limited.service("bank").decide(book).start().await?;
     let balance = async || post.entities::<Account>().unwrap().load("7").await.unwrap().0;
@@ -112,12 +132,12 @@ async fn a_command_outlives_its_sender_and_a_stop_passes_it_on() -> anyhow::Resu
 #[tokio::test(start_paused = true)]
 async fn other_instances_take_what_this_one_has_no_room_for() -> anyhow::Result<()> {
     let post = connect();
-    let slow = |server: RpcServer| server.concurrency(2).with(RateLimit::new(1, SECOND));
+    let slow = |server: RpcServer| server.concurrency(2).with(Slow(1));
     let _service = post.service("bank").decide(book).command_server(slow).start().await?;
     let _other = elsewhere(&post).service("bank").decide(book).start().await?;
     let (start, ids) = (Env::system().now(), (0..25).map(|id| id.to_string()).collect::<Vec<_>>());
     try_join_all(ids.iter().map(|id| post.send(id, &Book(1)))).await?;
-    assert!(start.elapsed() < 12 * SECOND, "{:?}", start.elapsed());
+    assert!(start.elapsed() < 6 * SECOND, "{:?}", start.elapsed());
     Ok(())
 }
 
@@ -192,6 +212,25 @@ async fn a_line_goes_on_if_its_command_records_nothing_after_a_conflict() -> any
     let _service = post.service("bank").decide(once).start().await?;
     for id in &ids {
         assert_eq!(timeout(SECOND, post.result(id)).await??, 100);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_shows_as_queued_can_still_be_replaced() -> anyhow::Result<()> {
+    let post = connect();
+    let unless_zero = |account: &mut Entity<Account>, command: &Book| match command.0 {
+        0 => Ok(0),
+        _ => book(account, command),
+    };
+    let slow = |worker: postrider::Worker| worker.with(Slow(1));
+    let _service = post.service("bank").decide(unless_zero).worker("book", slow).start().await?;
+    // The first payload would record an event, record none, and be rejected.
+    for (account, cents) in [("7", 1), ("8", 0), ("9", -1)] {
+        let id = post.send_kept(account, &Book(cents)).await?;
+        sleep(SECOND / 2).await;
+        let outcome = post.tasks().await?.replace(&id, &Book(5)).await?;
+        assert_eq!((outcome, post.result(&id).await?), (ChangeOutcome::Changed, 5));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use postrider_core::{Envelope, Transport};
+use postrider_core::{Envelope, Transport, sync::lock};
 use tokio::{
     sync::{Mutex, OwnedMutexGuard},
     task::JoinHandle,
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    consumer::{FromStore, Pass},
+    consumer::{FromStore, Pass, Received},
     store::{Changes, Store, Tenant},
     work_queue::stored::records::Versioned,
 };
@@ -32,6 +32,15 @@ pub(in crate::work_queue::stored) struct Handed {
     /// As it is in that store.
     pub(in crate::work_queue::stored) record: Versioned,
     pub(in crate::work_queue::stored) sequel: Arc<Sequel>,
+}
+
+/// Only the first attempt takes it, because the record changes.
+type Admission = std::sync::Mutex<Option<Handed>>;
+
+impl Handed {
+    pub(in crate::work_queue::stored) fn take(received: &Received<'_>) -> Option<Self> {
+        lock(received.stored?.admission.downcast_ref::<Admission>()?).take()
+    }
 }
 
 /// The next step of the line, which the command commits together with its result.
@@ -86,7 +95,8 @@ impl Handover {
         let pass = pass.or_else(|| Pass::to(transport, &task.address));
         let offer = pass.as_ref().and_then(|_| Arc::clone(&sequel.changes).try_lock_owned().ok());
         let handed = Handed { store: Arc::clone(store), record, sequel: Arc::clone(&sequel) };
-        let stored = FromStore { is_suspect: false, expires: None, admission: Box::new(handed) };
+        let admission = Box::new(Admission::new(Some(handed)));
+        let stored = FromStore { is_suspect: false, expires: None, admission };
         let handling = pass.map(|pass| pass.hand(task, Some(stored), |handling| handling));
         Running { id, offer, sequel, handling }
     }
