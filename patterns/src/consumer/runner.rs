@@ -41,7 +41,7 @@ pub(crate) struct Runner {
     pub(crate) control: LoopControl,
     pub(crate) pause: PauseSwitch,
     pub(crate) store_source: Option<StoreSource>,
-    /// The addresses whose messages this process may [hand](super::Pass) to it, each with its queue.
+    /// The addresses for which a sender in this process may [bypass the broker](super::Pass), and their queues.
     pub(crate) door: Vec<(Address, Arc<str>)>,
     /// The stores of the process, without those of its middleware.
     pub(crate) stores: Vec<Arc<dyn Store>>,

@@ -92,7 +92,7 @@ pub(crate) const UNCHECKED_EVENTS: &str = "postrider.unchecked_events";
 pub(crate) const COMMAND_OWNER: &str = "postrider.command_owner";
 /// The hash of an erased entity, in the lane of a queue that may have dead letters of it. It is due when they must be discarded.
 pub(crate) const ERASED_LETTERS: &str = "postrider.erased_letters";
-/// The step of a saga whose entity was erased, by a hash of both. It has the ID of that entity's first event.
+/// Marks a saga's step on an erased entity. The key hashes the step and the stream. The data is the ID of the first event.
 pub(crate) const ERASED_STEP: &str = "postrider.erased_step";
 /// The entity that holds a unique value, by a hash of the value.
 pub(crate) const UNIQUE_VALUE: &str = "postrider.unique_value";

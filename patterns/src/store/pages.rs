@@ -177,7 +177,7 @@ pub(crate) async fn change_all(
     loop {
         let committing =
             async { if changes.is_empty() { Ok(()) } else { store.commit(changes).await } };
-        // The next page is prepared meanwhile.
+        // Reads the next page during the commit.
         let preparing = async {
             match next {
                 Some(next) => Some((changes_of(store, &next, change).await, next)),

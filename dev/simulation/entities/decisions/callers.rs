@@ -63,7 +63,7 @@ pub(super) async fn run(world: &World, post: &Postrider, number: usize, command:
     }
 }
 
-/// Lets an instance of the bank send each second command, which then needs no queue. The instance may die meanwhile.
+/// Sends every other command from a bank instance, so that it bypasses the broker. That instance may be killed.
 async fn send_within(world: &World, booking: Booking) -> Option<Result<Reply, String>> {
     let clients = world.ledger().clients.clone();
     let own = clients.values().nth(booking.number / 2 % clients.len().max(1));

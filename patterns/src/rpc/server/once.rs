@@ -149,7 +149,7 @@ impl Run<'_> {
 
     /// Lets a repeat of a failed request skip what its handler has sent. Call it before a claim is released.
     async fn keep_progress(&self, progress: String) {
-        /// The caller waits for its error, whose cause may be the store.
+        /// This write delays the error reply, and the store may be down.
         const MAX_TIME: Duration = Duration::from_secs(1);
 
         let Some(key) = self.context.idempotency_key() else { return };

@@ -112,7 +112,7 @@ pub(super) struct Running {
     handling: Option<JoinHandle<bool>>,
 }
 
-/// What has become of a handed command.
+/// The state of a command that the relay has given to a local worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum News {
     /// It is about to succeed, and to commit the step that follows from that.

@@ -52,7 +52,7 @@ impl From<Changes> for Step {
     }
 }
 
-/// The ID of the command that this relay has handed over, and what has become of it.
+/// The task ID and the state of the command that this relay has given to a local worker.
 pub(super) type Followed<'a> = Option<(&'a str, News)>;
 
 impl Steps {
