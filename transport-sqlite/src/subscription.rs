@@ -13,6 +13,7 @@ use std::{
 use postrider_core::{
     ConsumerHealth, ConsumerOptions, Delivery, Error, ErrorKind, Escaped, Result, Revocation,
     Settlement, SettlementSink, TransportEvent,
+    window::{MAX_WAIT, Window},
 };
 use tokio::{sync::Notify, task::coop, time::Instant};
 
@@ -26,6 +27,8 @@ pub(crate) struct Place {
     pub(crate) id: i64,
     pub(crate) queue: i64,
     pub(crate) timeout: Option<Duration>,
+    /// Whether it may hold more than its prefetch.
+    pub(crate) may_grow: bool,
 }
 
 /// What the file must learn about a subscription.
@@ -33,6 +36,10 @@ pub(crate) struct Place {
 pub(crate) struct Request {
     pub(crate) place: Option<Place>,
     pub(crate) settled: Vec<(i64, Settlement)>,
+    /// Inclusive ranges of tags that the application has not received, and that return to their places.
+    pub(crate) surplus: Vec<(i64, i64)>,
+    /// How many messages it wants to hold, if that exceeds its prefetch.
+    pub(crate) grown: Option<usize>,
     /// Set after its cancellation: the first tag that the application has not received.
     pub(crate) unread_from: Option<i64>,
     /// Whether all its messages must return, after the consumer timeout.
@@ -71,9 +78,23 @@ struct Tenure {
     unsettled: u64,
     /// They stay here until they are committed.
     settled: Vec<(i64, Settlement)>,
+    surplus: Vec<(i64, i64)>,
+    window: Window,
     /// By tag, if there is a consumer timeout.
     arrivals: BTreeMap<i64, Instant>,
     is_cancel_stored: bool,
+}
+
+impl Tenure {
+    /// Gives up the end of the buffer.
+    fn keep_at_most(&mut self, messages: usize) {
+        let kept = messages.saturating_sub(self.unsettled as usize);
+        if let Some((first, _)) = self.buffer.get(kept) {
+            self.surplus.push((first.tag, self.fetched));
+            self.arrivals.split_off(&first.tag);
+            self.buffer.truncate(kept);
+        }
+    }
 }
 
 impl fmt::Debug for Subscription {
@@ -189,6 +210,14 @@ impl Subscription {
         lock(&self.state).tenure.as_ref().map(|it| (it.place, it.fetched))
     }
 
+    /// Whether it may have to return a surplus, although nothing happens.
+    pub(crate) fn exceeds_prefetch(&self) -> bool {
+        let mut state = lock(&self.state);
+        state
+            .valid()
+            .is_some_and(|it| it.buffer.len() > it.window.min.saturating_sub(it.unsettled as usize))
+    }
+
     pub(crate) fn request(&self, now: Instant) -> Option<Request> {
         let mut state = lock(&self.state);
         let is_cancelled = state.is_cancelled;
@@ -200,6 +229,8 @@ impl Subscription {
             let joining = Request {
                 place: None,
                 settled: Vec::new(),
+                surplus: Vec::new(),
+                grown: None,
                 unread_from: None,
                 is_revoked: false,
                 joins: true,
@@ -220,9 +251,24 @@ impl Subscription {
         }
         let is_revoked = tenure.sink.revocation.is_revoked();
         let unread_from = (is_cancelled && !tenure.is_cancel_stored).then_some(tenure.received + 1);
-        (is_revoked || unread_from.is_some() || !tenure.settled.is_empty()).then(|| Request {
+        let size = tenure.window.size(now);
+        let is_late = tenure.buffer.front().is_some_and(|(_, arrival)| now >= *arrival + MAX_WAIT);
+        if is_late {
+            tenure.keep_at_most(size);
+        }
+        // Released messages would overtake those that were put back before them.
+        let unread = unread_from.filter(|_| tenure.window.max > tenure.window.min);
+        let has_changes = !tenure.settled.is_empty() || !tenure.surplus.is_empty();
+        (is_revoked || unread_from.is_some() || has_changes).then(|| Request {
             place: Some(tenure.place),
             settled: tenure.settled.clone(),
+            surplus: tenure
+                .surplus
+                .iter()
+                .copied()
+                .chain(unread.map(|first| (first, i64::MAX)))
+                .collect(),
+            grown: (size > tenure.window.min && !is_late && !is_cancelled).then_some(size),
             unread_from,
             is_revoked,
             joins: is_revoked && !is_cancelled,
@@ -230,12 +276,18 @@ impl Subscription {
     }
 
     /// Notes that a request is committed. `joined` is set if it has asked for a row.
-    pub(crate) fn set_stored(self: &Arc<Self>, request: &Request, joined: Option<Result<Place>>) {
+    pub(crate) fn set_stored(
+        self: &Arc<Self>,
+        request: &Request,
+        joined: Option<Result<Place>>,
+        now: Instant,
+    ) {
         let mut state = lock(&self.state);
         if request.is_revoked {
             state.tenure = None;
         } else if let Some(tenure) = &mut state.tenure {
             tenure.settled.drain(..request.settled.len());
+            tenure.surplus.clear();
             if let Some(first) = request.unread_from {
                 tenure.is_cancel_stored = true;
                 tenure.arrivals.split_off(&first);
@@ -251,6 +303,8 @@ impl Subscription {
                 });
                 let (buffer, fetched, received, unsettled, settled, arrivals, is_cancel_stored) =
                     Default::default();
+                let ConsumerOptions { prefetch, max_prefetch, .. } = self.options;
+                let max = max_prefetch.filter(|_| place.may_grow).unwrap_or(prefetch);
                 state.has_joined = true;
                 state.tenure = Some(Tenure {
                     place,
@@ -260,6 +314,8 @@ impl Subscription {
                     received,
                     unsettled,
                     settled,
+                    surplus: Vec::new(),
+                    window: Window::new(prefetch.into(), max.into(), now),
                     arrivals,
                     is_cancel_stored,
                 });
@@ -277,6 +333,8 @@ impl Subscription {
         let Some(tenure) = &mut state.tenure else { return };
         tenure.fetched = last_tag;
         if !is_cancelled {
+            let bytes = messages.iter().map(|it| it.envelope.message.body.len()).sum();
+            tenure.window.note_claimed(messages.len(), bytes);
             tenure.arrivals.extend(
                 messages.iter().filter(|_| tenure.place.timeout.is_some()).map(|it| (it.tag, now)),
             );
@@ -344,6 +402,9 @@ impl SettlementSink for Sink {
         match state.valid().filter(|it| it.place.id == self.place.id) {
             Some(tenure) => {
                 tenure.unsettled -= 1;
+                if settlement == Settlement::Ack {
+                    tenure.window.note_acknowledged();
+                }
                 tenure.arrivals.remove(&tag.cast_signed());
                 tenure.settled.push((tag.cast_signed(), settlement));
                 // While there are others, the thread looks again by itself.

@@ -232,7 +232,7 @@ impl Worker {
     /// Sets the maximum number of unacknowledged tasks. Prefetched tasks are not available to other workers, and
     /// tasks with a higher priority do not overtake them. Default: three times the concurrency, at most 1,000.
     /// With a concurrency above 1, the default grows while it is about a tenth of a second of work: up to 1,000 on
-    /// RabbitMQ 4.3, and 3,000 on PostgreSQL.
+    /// RabbitMQ 4.3, and 3,000 on PostgreSQL, SQLite and NATS.
     pub fn prefetch(mut self, tasks: u16) -> Self {
         self.settings.prefetch = Some(tasks);
         self

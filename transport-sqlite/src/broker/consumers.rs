@@ -5,13 +5,14 @@ use std::{sync::Arc, time::Duration};
 use chrono::DateTime;
 use postrider_core::{
     ConsumerOptions, DeliveryInfo, Envelope, Error, ErrorKind, Settlement, deaths::Reason,
+    window::MAX_BYTES,
 };
 use rusqlite::params;
 
 use super::{
     db::{Db, Outcome},
     entry::{Content, Entry},
-    queue::{ALL_RANKS, Consumer, Dead, OpenQueue, RETURNED},
+    queue::{ALL_RANKS, BATCH, Consumer, Dead, OpenQueue, RETURNED},
 };
 
 impl OpenQueue<'_> {
@@ -110,6 +111,34 @@ impl OpenQueue<'_> {
             self.db.run(sql, [self.id, RETURNED])?;
         }
         self.drop_if_done(consumer)
+    }
+
+    /// Lets a consumer hold up to `messages`, if the others have no credit for them.
+    ///
+    /// Its stored prefetch stays, so publishers assign no more than that, however fast it once was.
+    pub(crate) fn top_up(&mut self, consumer: i64, messages: usize) -> Outcome {
+        let Some(index) = self.consumers.iter().position(|it| it.id == consumer) else {
+            return Ok(());
+        };
+        let Consumer { prefetch, held, .. } = self.consumers[index];
+        let wanted = (messages as i64 - held).clamp(0, BATCH);
+        let fitting = Entry::count_ready_within(self.db, self.id, wanted, MAX_BYTES as i64)?;
+        self.consumers[index].prefetch = prefetch.max(held + fitting);
+        let dispatched = self.dispatch();
+        self.consumers[index].prefetch = prefetch;
+        dispatched
+    }
+
+    /// Undoes the assignment of messages that the application has not seen. They get their places back, and count no attempt.
+    pub(crate) fn put_back(&mut self, consumer: i64, tags: (i64, i64)) -> Outcome {
+        for mut entry in self.take_held(consumer, tags)? {
+            entry.attempts = entry.attempts.saturating_sub(1);
+            match entry.attempts {
+                0 => self.put_ready(&entry, -i64::from(entry.priority))?,
+                _ => self.requeue(&entry)?,
+            }
+        }
+        Ok(())
     }
 
     /// Requeues a failed message, or dead-letters it at the delivery limit.

@@ -123,6 +123,22 @@ impl Entry {
         Ok(entries)
     }
 
+    /// Returns how many of the first `max` ready entries have at most `max_bytes` together.
+    pub(super) fn count_ready_within(
+        db: Db<'_>,
+        queue: i64,
+        max: i64,
+        max_bytes: i64,
+    ) -> Outcome<i64> {
+        let sql = "select bytes from postrider_broker_messages where queue = ?1 and holder = 0 order by rank, position limit ?2";
+        let (sizes, mut total) = (db.rows(sql, [queue, max], |row| row.get::<_, i64>(0))?, 0);
+        let fits = |bytes: &&i64| {
+            total += **bytes;
+            total <= max_bytes
+        };
+        Ok(sizes.iter().take_while(fits).count() as i64)
+    }
+
     /// Takes out one ready entry.
     pub(super) fn take_at(
         db: Db<'_>,

@@ -203,7 +203,7 @@ impl<'a> OpenQueue<'a> {
         if entry.ttl == Some(0) { self.expire() } else { Ok(()) }
     }
 
-    fn put_ready(&mut self, entry: &Entry, rank: i64) -> Outcome {
+    pub(super) fn put_ready(&mut self, entry: &Entry, rank: i64) -> Outcome {
         (self.ready, self.bytes) = (self.ready + 1, self.bytes + entry.bytes);
         self.has_timers |= entry.expires.is_some();
         entry.insert(self.db, self.id, READY, rank)

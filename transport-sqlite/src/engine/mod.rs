@@ -8,7 +8,7 @@ mod watch;
 
 use std::{mem, path::Path, sync::Arc, time::Duration};
 
-use postrider_core::{Env, Result, TransportEvent, Verdict};
+use postrider_core::{Env, Result, TransportEvent, Verdict, window::HORIZON};
 use postrider_sqlite::{Reserve, Thread, connection::is_locked, is_disk_full};
 use tokio::time::Instant;
 
@@ -56,6 +56,8 @@ struct Engine {
     ended: Vec<(i64, End)>,
     /// The next timer of any queue, in microseconds since 1970.
     due: Option<i64>,
+    /// When to look for a surplus of the subscriptions that hold more than their prefetch.
+    shrink_at: Option<Instant>,
     sleep: Sleep,
     upkeep_at: Instant,
     failed_since: Option<Instant>,
@@ -100,6 +102,7 @@ pub(crate) fn start(
         lost: None,
         ended: Vec::new(),
         due: None,
+        shrink_at: None,
         sleep: Sleep::new(now),
         upkeep_at: now,
         failed_since: None,
@@ -179,7 +182,8 @@ impl Engine {
         let has_changed = self.file.has_changed() || self.failed_since.is_some();
         let is_due =
             self.due.is_some_and(|due| due <= self.options.env.timestamp().timestamp_micros());
-        if is_idle && !has_changed && !is_upkeep && !is_due {
+        let may_shrink = self.shrink_at.take_if(|time| *time <= now).is_some();
+        if is_idle && !has_changed && !is_upkeep && !is_due && !may_shrink {
             return Ok(false);
         }
         let subscriptions = self.live_subscriptions();
@@ -188,6 +192,9 @@ impl Engine {
         // Reads go on while another connection has the lock.
         if self.has_session && (has_changed || is_due || !matches!(written, Ok(false))) {
             self.read(&subscriptions)?;
+        }
+        if self.shrink_at.is_none() && subscriptions.iter().any(|it| it.exceeds_prefetch()) {
+            self.shrink_at = Some(now + HORIZON);
         }
         if matches!(written, Ok(true)) {
             self.sleep.active_at = now;
@@ -319,7 +326,8 @@ impl Engine {
         } else {
             UPKEEP
         };
-        poll.min(until_due).min(self.upkeep_at.saturating_duration_since(now))
+        let next = self.shrink_at.map_or(self.upkeep_at, |time| time.min(self.upkeep_at));
+        poll.min(until_due).min(next.saturating_duration_since(now))
     }
 }
 

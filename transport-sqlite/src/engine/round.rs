@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use postrider_core::{Error, ErrorKind, QueueKind, Result, Verdict};
+use postrider_core::{Error, ErrorKind, QueueKind, Result, Verdict, window::allows_growth};
 
 use super::{DISK_FULL, Engine, file::Access};
 use crate::{
@@ -50,7 +50,7 @@ impl Engine {
         });
         let (joined, verdicts) = committed.inspect_err(|failure| self.refuse(count, failure))?;
         for ((subscription, request), joined) in requests.iter().zip(joined) {
-            subscription.set_stored(request, joined);
+            subscription.set_stored(request, joined, self.options.env.now());
         }
         for (publish, verdict) in self.work.publishes.drain(..count).zip(verdicts) {
             publish.resolve(verdict);
@@ -152,8 +152,10 @@ fn apply(
 ) -> Outcome<Option<Result<Place>>> {
     if let Some(Place { id, queue, .. }) = request.place {
         tx.update(queue, |queue| {
+            request.surplus.iter().try_for_each(|tags| queue.put_back(id, *tags))?;
             if !request.is_revoked {
-                return queue.settle(id, &request.settled, request.unread_from);
+                queue.settle(id, &request.settled, request.unread_from)?;
+                return request.grown.map_or(Ok(()), |messages| queue.top_up(id, messages));
             }
             queue.stop_assigning(id);
             queue.settle(id, &request.settled, None)?;
@@ -175,7 +177,8 @@ fn join(tx: &mut Tx<'_>, Subscription { queue, options, .. }: &Subscription) -> 
         let timeout = options
             .timeout
             .filter(|_| open.spec.kind == QueueKind::Quorum && !open.spec.auto_delete);
-        Ok(Place { id: open.add_consumer(session, options)?, queue, timeout })
+        let may_grow = allows_growth(&open.spec) && open.spec.message_ttl.is_none();
+        Ok(Place { id: open.add_consumer(session, options)?, queue, timeout, may_grow })
     })?;
     Ok(place
         .ok_or_else(|| Error::new(ErrorKind::NotFound, "consume", "the queue was just deleted"))?)

@@ -3,6 +3,7 @@
 mod files;
 #[path = "../support/harness.rs"]
 mod harness;
+mod prefetch;
 #[cfg(target_os = "linux")]
 mod processes;
 mod support;
