@@ -241,7 +241,7 @@ step_other-builds() {
 step_rivals() {
     local smoke=(cargo test --quiet --locked --workspace --features postrider-benches/live-broker --test smoke)
     local manifest
-    for manifest in dev/benches/rivals{,/entities}/Cargo.toml; do
+    for manifest in dev/benches/rivals{,/awa,/entities}/Cargo.toml; do
         (use_folder_of_checks && cargo clippy --quiet --locked --manifest-path "$manifest" \
             --target-dir "$CARGO_TARGET_DIR/rivals" -- -D warnings)
     done

@@ -1,4 +1,4 @@
-//! Runs stored tasks and sagas beside River, DBOS and apalis. `scripts/contest --durable` starts it.
+//! Runs stored tasks and sagas beside River, awa, DBOS and apalis. `scripts/contest --durable` starts it.
 
 mod distance;
 mod own;
@@ -26,6 +26,9 @@ const EARLIER: [&str; 3] = ["earlier stored", "earlier plain", "earlier sagas"];
 /// With the number of workers and the cooldown in milliseconds.
 const RIVER: &[&str] = &["River:2000:20", "River:2000:5", "River:200:1"];
 
+/// With the numbers of workers and of claimers.
+const AWA: &[&str] = &["awa:2000:1", "awa:2000:2", "awa:200:1"];
+
 /// With the number of connections and the time between polls in milliseconds.
 const DBOS: &[&str] = &["DBOS:10:10", "DBOS:10:50", "DBOS:32:10"];
 
@@ -41,6 +44,9 @@ struct Args {
     /// The program `durable-rivals`. Without it, only Postrider runs.
     #[arg(long)]
     rivals: Option<PathBuf>,
+    /// The program `awa-rival`.
+    #[arg(long)]
+    awa: Option<PathBuf>,
     /// This program, built with an earlier release of Postrider.
     #[arg(long)]
     earlier: Option<PathBuf>,
@@ -175,6 +181,10 @@ impl Race<'_> {
             contestants.push(self.best_of(rival).await?);
             contestants.extend((self.setting == Setting::Sqlite).then_some("apalis"));
         }
+        if self.args.awa.is_some() && !self.workload.has_sagas() && self.setting != Setting::Sqlite
+        {
+            contestants.push(self.best_of(AWA).await?);
+        }
         let metric = match self.workload {
             Workload::Latency => Metric::new("median, ms", 1),
             _ => Metric::new("per second", 0),
@@ -229,7 +239,8 @@ impl Race<'_> {
 
     async fn run(&self, contestant: &str, url: &str) -> Result<f64> {
         let own = contestant.strip_prefix("earlier ");
-        let mut command = match (own.zip(self.args.earlier.as_ref()), &self.args.rivals) {
+        let rivals = if AWA.contains(&contestant) { &self.args.awa } else { &self.args.rivals };
+        let mut command = match (own.zip(self.args.earlier.as_ref()), rivals) {
             (Some((own, earlier)), _) => once(earlier, own),
             (None, Some(rivals)) if !OWN.contains(&contestant) => rival(rivals, contestant),
             (None, _) => once(env::current_exe()?, contestant),

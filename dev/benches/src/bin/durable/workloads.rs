@@ -1,4 +1,4 @@
-//! The workloads and their timing. The program `durable-rivals` includes this file, so that all contestants do the same.
+//! The workloads and their timing. The programs of the rivals include this file, so that all contestants do the same.
 
 #![allow(clippy::disallowed_methods, reason = "the rivals have no `Env`")]
 
