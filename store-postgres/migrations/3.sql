@@ -440,6 +440,41 @@ exception when sqlstate 'PR409' or unique_violation or lock_not_available then
     return null;
 end $$;
 
+-- Returns the positions of the events that no queue of the broker in this database would get, and that have no earlier message in the
+-- outbox. `exchanges` is null for other messages. If it returns any, no binding is added until the transaction ends, so a program
+-- that subscribes and then reads the store misses nothing.
+create function postrider.unwanted_events(keys text[], exchanges text[], routing_keys text[]) returns int[]
+language plpgsql set lock_timeout = '10ms' as $$
+declare
+    broker constant text := 'postrider' || '_broker';
+    address record;
+    is_unwanted boolean;
+    unwanted int[] := '{}';
+begin
+    execute format('lock table %I.bindings in share mode nowait', broker);
+    for address in
+        select exchange, routing_key, array_agg(n::int) as positions
+        from unnest(keys, exchanges, routing_keys) with ordinality as event (key, exchange, routing_key, n)
+        where exchange is not null
+            and (select id from postrider.outbox earlier where earlier.key = event.key order by key, id limit 1) is null
+        group by exchange, routing_key
+    loop
+        -- A relay declares a missing exchange again.
+        execute format('select cardinality(%1$I.route($1, $2, null)) = 0 from %1$I.exchanges where name = $1', broker)
+        into is_unwanted using address.exchange, address.routing_key;
+        if is_unwanted then
+            unwanted := unwanted || address.positions;
+        end if;
+    end loop;
+    if unwanted = '{}' then
+        raise sqlstate 'PR000'; -- Frees the lock.
+    end if;
+    return unwanted;
+exception when others then
+    -- A locked or missing broker must not stop the commit.
+    return '{}';
+end $$;
+
 -- Applies changes as a part of the caller's transaction. Fails with the code PR409 if they conflict with earlier
 -- changes.
 create or replace function postrider.commit(changes jsonb) returns void language plpgsql as $$

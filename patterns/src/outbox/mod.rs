@@ -75,6 +75,7 @@ mod buffer;
 mod hold;
 mod late_subscribers;
 mod leader;
+mod local_relays;
 mod relay;
 mod session;
 mod status;
@@ -84,5 +85,6 @@ mod unpublished;
 pub(crate) use self::{
     hold::{Hold, HoldExtension},
     late_subscribers::ServiceStart,
+    local_relays::LocalRelays,
 };
 pub use self::{relay::OutboxRelay, status::OutboxStatus, unpublished::UnpublishedMessage};

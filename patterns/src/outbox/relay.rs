@@ -5,7 +5,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Hold, batch::Outlet, late_subscribers::LateSubscribers, leader::Leader, session::Link,
+    Hold, LocalRelays, batch::Outlet, late_subscribers::LateSubscribers, leader::Leader,
+    session::Link,
 };
 use crate::{
     consumer::{ConsumerPlan, Counters, LoopControl, Running, State},
@@ -156,13 +157,16 @@ impl OutboxRelay {
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));
-        let lines = Lines::new(&store, transport);
+        let (lines, local) = (Lines::new(&store, transport), LocalRelays::of(transport, &*store));
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {
                 match stop.run_until_cancelled(hold.released()).await {
                     Some(()) if rests => run_on_demand(&leader, &*store, &tenant, &stop).await,
-                    Some(()) => leader.run(&stop).await,
+                    Some(()) => {
+                        let _publishing = local.map(LocalRelays::join);
+                        leader.run(&stop).await
+                    }
                     None if hold.is_for_service() => Ok(()),
                     // Otherwise a program that always ends within the grace would never publish.
                     None => leader.flush().await,

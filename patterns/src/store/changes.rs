@@ -230,6 +230,15 @@ pub struct NewMessage {
     pub envelope: Envelope,
     /// The tenant that owns the message. A relay of this tenant publishes it.
     pub tenant: Tenant,
+    /// Set for an event whose broker is in the database of the store. The store may then leave it out if no queue would get it.
+    #[doc(hidden)]
+    pub may_be_left_out: bool,
+}
+
+impl NewMessage {
+    pub(super) const fn new(key: String, envelope: Envelope, tenant: Tenant) -> Self {
+        Self { key, envelope, tenant, may_be_left_out: false }
+    }
 }
 
 impl Changes {
@@ -330,7 +339,7 @@ impl Changes {
     /// If programs on several virtual hosts use the store, also call [`for_tenant`](Self::for_tenant).
     #[must_use]
     pub fn publish(mut self, key: impl Into<String>, envelope: Envelope) -> Self {
-        self.messages.push(NewMessage { key: key.into(), envelope, tenant: Tenant::default() });
+        self.messages.push(NewMessage::new(key.into(), envelope, Tenant::default()));
         self
     }
 

@@ -46,9 +46,10 @@ impl Deferred {
             lane: item.lane,
         });
         let items = items.collect();
-        let messages = rest.messages.drain(..).map(|NewMessage { key, envelope, tenant }| {
-            Ok((key, BASE64_STANDARD.encode(encode_envelope(&envelope)?), tenant))
-        });
+        let messages =
+            rest.messages.drain(..).map(|NewMessage { key, envelope, tenant, .. }| {
+                Ok((key, BASE64_STANDARD.encode(encode_envelope(&envelope)?), tenant))
+            });
         let messages = messages.collect::<Result<_>>()?;
         if !rest.is_empty() {
             let why =
@@ -85,11 +86,7 @@ impl Deferred {
         }
         for (key, envelope, tenant) in &self.messages {
             let envelope = decode_envelope(&bytes(envelope)?)?;
-            changes.messages.push(NewMessage {
-                key: key.clone(),
-                envelope,
-                tenant: tenant.clone(),
-            });
+            changes.messages.push(NewMessage::new(key.clone(), envelope, tenant.clone()));
         }
         Ok(changes)
     }

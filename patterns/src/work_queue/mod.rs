@@ -117,8 +117,9 @@ pub use stored::{
     TaskQuery, Tasks,
 };
 pub(crate) use stored::{
-    CommandErasure, Form, HeldLine, Lines, Merger, dispatched_envelopes, lined_envelope,
-    oldest_unmerged, step_task, unattended_since, unmerged_envelope, upgrade, visit_waiting,
+    CommandErasure, Form, HeldLine, Lines, Merger, dispatched_envelopes, is_one_database,
+    lined_envelope, oldest_unmerged, step_task, unattended_since, unmerged_envelope, upgrade,
+    visit_waiting,
 };
 #[doc(hidden)]
 pub use stored::{TaskCount, queue_of_lane};

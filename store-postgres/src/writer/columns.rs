@@ -47,6 +47,11 @@ pub(super) struct Columns<'a> {
     message_tenants: Vec<&'a str>,
     published: Vec<i64>,
 
+    /// For each message. `None` unless it may be left out.
+    exchanges: Vec<Option<&'a str>>,
+    routing_keys: Vec<&'a str>,
+    /// The keys of the messages so far.
+    used_keys: HashSet<&'a str>,
     /// The version of each stream after the changes so far.
     streams: HashMap<&'a str, u64>,
     /// The last number of each journal after the changes so far. `None` if it is deleted.
@@ -79,6 +84,11 @@ impl<'a> Columns<'a> {
             self.message_keys.push(&message.key);
             self.message_data.push(envelope);
             self.message_tenants.push(message.tenant.as_str());
+            // A new subscriber must not receive a message without the later ones of its key.
+            let may_be_left_out = self.used_keys.insert(&message.key) && message.may_be_left_out;
+            let address = &message.envelope.address;
+            self.exchanges.push(may_be_left_out.then(|| address.exchange_name()));
+            self.routing_keys.push(if may_be_left_out { address.routing_key() } else { "" });
         }
         self.published.extend(changes.published.iter().copied().map(to_integer));
         Some(())
@@ -163,6 +173,12 @@ impl<'a> Columns<'a> {
     pub(super) fn without_messages(self) -> Self {
         let (message_keys, message_data, message_tenants) = Default::default();
         Self { message_keys, message_data, message_tenants, ..self }
+    }
+
+    /// Returns the last parameters of `postrider.unwanted_events`, if any message may be left out.
+    pub(super) fn event_addresses(&self) -> Option<[&dyn Value; 2]> {
+        let columns: [&dyn Value; 2] = [&self.exchanges, &self.routing_keys];
+        self.exchanges.iter().any(Option::is_some).then_some(columns)
     }
 
     /// In the order of the parameters.

@@ -1,11 +1,15 @@
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
+use chrono::{DateTime, Utc};
 use postrider_core::Result;
-use postrider_patterns::store::{Changes, encode_envelope};
+use postrider_patterns::store::{Changes, Topics, encode_envelope};
 use postrider_postgres::Failure;
 
 /// The name of the lock of all events. The names of other locks contain a slash.
@@ -28,6 +32,8 @@ pub(crate) struct Commit {
     pub(super) envelopes: Vec<Vec<u8>>,
     /// The approximate size.
     pub(super) bytes: usize,
+    /// Set if it has succeeded without adding a message to the outbox.
+    pub(super) has_skipped_outbox: AtomicBool,
     keys: OnceLock<Vec<u64>>,
 }
 
@@ -41,7 +47,17 @@ impl Commit {
             .chain(changes.items.iter().filter_map(|item| item.data.as_ref()));
         let bytes = data.map(|data| data.len()).chain(envelopes.iter().map(Vec::len)).sum();
 
-        Ok(Self { changes, envelopes, bytes, keys: OnceLock::new() })
+        let has_skipped_outbox = AtomicBool::new(false);
+        Ok(Self { changes, envelopes, bytes, has_skipped_outbox, keys: OnceLock::new() })
+    }
+
+    /// Returns what its success announces.
+    pub(super) fn topics(&self, now: DateTime<Utc>) -> Topics {
+        let all = Topics::of(&self.changes, now);
+        match self.has_skipped_outbox.load(Relaxed) {
+            true => Topics::from_bits(all.to_bits() & !Topics::work("outbox").to_bits()),
+            false => all,
+        }
     }
 
     pub(super) const fn locks_events(&self) -> bool {

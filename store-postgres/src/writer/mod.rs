@@ -119,7 +119,7 @@ async fn gather<T>(commits: &mut mpsc::Receiver<T>, arrived: &mut Vec<T>) {
 fn reply(ended: Vec<Ended<Reply>>, database: &Database, announcer: &Announcer) {
     let now = database.clock().unwrap_or_else(|| Env::system().timestamp());
     let committed = ended.iter().filter(|ended| ended.result.is_ok());
-    let topics = committed.map(|ended| Topics::of(&ended.commit.changes, now));
+    let topics = committed.map(|ended| ended.commit.topics(now));
     announcer.announce(topics.fold(Topics::default(), |all, topics| all | topics));
     for Ended { reply, result, .. } in ended {
         let _ = reply.send(result);

@@ -1,6 +1,9 @@
 //! Runs the transaction of a group.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::atomic::Ordering::Relaxed,
+};
 
 use postrider_core::Env;
 use postrider_postgres::{Failure, Value};
@@ -16,6 +19,16 @@ use crate::{changes, database::Database};
 const COMMIT_GROUP: &str =
     "select postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
     $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40)";
+
+/// As [`COMMIT_GROUP`], without the events that no queue wants. Also returns whether those are all messages.
+///
+/// The others pass the outbox, because their consumers need a notification, which would let only one commit run at a time.
+const COMMIT_WANTED: &str =
+    "with unwanted as materialized (select unnest(postrider.unwanted_events($37, $41, $42)) as n)
+    select postrider.commit_group($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14,
+        $15, $16, $17, $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36,
+        array_agg(key order by n), array_agg(data order by n), array_agg(tenant order by n), $40), count(*) = 0
+    from unnest($37, $38, $39) with ordinality as message (key, data, tenant, n) where n not in (table unwanted)";
 
 /// `commit_all` adds the messages, because only it can lock so many keys. Its time for other changes grows with their square,
 /// so `commit_group` applies those. If that does not succeed, the cast fails, which also takes back the messages.
@@ -71,11 +84,20 @@ async fn together(database: &Database, group: &Group) -> Result<Option<Vec<Outco
     }
 
     let (awaited, wait) = (awaited(group), wait_ms(group));
-    let values = [&[&awaited as &dyn Value, &wait, &locks][..], &columns.values()].concat();
-    let rows = database.query(COMMIT_GROUP, &values).await?;
+    let mut values = [&[&awaited as &dyn Value, &wait, &locks][..], &columns.values()].concat();
+    // A transaction that waits for a lock must not hold up the bindings of the broker.
+    let addresses = columns.event_addresses().filter(|_| awaited.is_none());
+    values.extend(addresses.into_iter().flatten());
+    let sql = if addresses.is_some() { COMMIT_WANTED } else { COMMIT_GROUP };
+    let rows = database.query(sql, &values).await?;
     let held = rows.first().and_then(|row| row.get::<_, Option<Vec<&str>>>(0));
     Ok(held.map(|held| match held[..] {
-        [] => vec![Outcome::Ended(Ok(())); group.commits.len()],
+        [] => {
+            if addresses.is_some() && rows[0].get(1) {
+                group.commits.iter().for_each(|it| it.has_skipped_outbox.store(true, Relaxed));
+            }
+            vec![Outcome::Ended(Ok(())); group.commits.len()]
+        }
         _ => locked_out(group, &held),
     }))
 }

@@ -14,4 +14,5 @@ mod rotation;
 #[path = "../support/mod.rs"]
 mod support;
 mod tasks;
+mod unwanted_events;
 mod wake_ups;

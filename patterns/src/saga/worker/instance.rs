@@ -27,6 +27,7 @@ use crate::{
     background::{RENEWAL_RETRY_PAUSE, boxed},
     consumer::{Count, Counters, WorkFailure},
     error::{ErrorClass, HandlerError},
+    outbox::LocalRelays,
     saga::{
         client::{InputKeys, Outcomes},
         engine::{Engine, Room, Trigger},
@@ -66,6 +67,7 @@ pub(super) struct Instance {
     pub(super) steps: StepRunner,
     /// With the codec JSON, in which steps are stored.
     pub(crate) transport: Arc<dyn Transport>,
+    pub(super) local_relays: Option<LocalRelays>,
     /// Opened for the first task.
     pub(super) work_queue: OnceCell<WorkQueue>,
     pub(super) slots: Arc<Slots>,
@@ -95,7 +97,8 @@ impl Instance {
         }
         slot.activate(usize::MAX);
 
-        let task = task::run(Arc::clone(self), slot, saga);
+        // Boxed first, because each future around it would have room for a copy.
+        let task = boxed(task::run(Arc::clone(self), slot, saga));
         let (abort, counters) = (self.abort.clone(), Arc::clone(&self.counters));
         counters.add(Count::Received);
         self.tasks.spawn(boxed(async move {

@@ -25,7 +25,7 @@ use crate::{
     error::HandlerError,
     io::Need,
     middleware::Defaults,
-    outbox::{Hold, OutboxRelay},
+    outbox::{Hold, LocalRelays, OutboxRelay},
     pubsub::{self, Event, Subscription},
     saga::{
         client::{InputKeys, SagaClient},
@@ -327,6 +327,7 @@ impl Sagas {
             self.events,
         );
         let instance = Arc::new(Instance {
+            local_relays: LocalRelays::of(&transport, &*store),
             store,
             owner: env.new_id(),
             lanes,

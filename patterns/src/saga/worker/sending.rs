@@ -67,7 +67,10 @@ impl Encoder for Instance {
         match self.options.publishes_events {
             true => {
                 let cause = info.cause(info.run_id().to_string(), &self.env);
-                status_events::publish(self.steps.channels.bus()?, status, info, &cause)
+                let mut event =
+                    status_events::publish(self.steps.channels.bus()?, status, info, &cause)?;
+                self.local_relays.iter().for_each(|relays| relays.mark(&mut event));
+                Ok(event)
             }
             false => Ok(Changes::new()),
         }

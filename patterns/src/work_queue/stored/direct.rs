@@ -33,6 +33,11 @@ impl Recording for TaskRecords {
     }
 }
 
+/// Whether the broker is in the database of the store, and nothing decorates either.
+pub(crate) fn is_one_database(transport: &Arc<dyn Transport>, store: &dyn Store) -> bool {
+    Direct::new(transport, store, transport.env().clone()).is_some()
+}
+
 /// Publishes tasks together with their records.
 #[derive(Debug)]
 pub(in crate::work_queue) struct Direct {

@@ -76,6 +76,7 @@ pub(super) use self::{
     waiting::end_parking,
 };
 pub(crate) use self::{
+    direct::is_one_database,
     dispatch::dispatched_envelopes,
     erasure::CommandErasure,
     forms::{Form, visit_waiting},
