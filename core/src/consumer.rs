@@ -43,7 +43,7 @@ pub struct ConsumerOptions {
     /// The maximum number of unsettled deliveries. Default: 200. Zero is an error.
     pub prefetch: u16,
     /// Lets the transport raise the prefetch up to this number while deliveries are acknowledged quickly. It returns the
-    /// surplus when they become slow. PostgreSQL and NATS do so, and RabbitMQ 4.3 for quorum queues. Default: none.
+    /// surplus when they become slow. PostgreSQL, SQLite and NATS do so, and RabbitMQ 4.3 for quorum queues. Default: none.
     pub max_prefetch: Option<u16>,
     /// The name shown by the broker's tools. Default: generated.
     pub name: Option<Cow<'static, str>>,

@@ -67,6 +67,15 @@ impl Outlet {
         self.transport.health().state != ConnectionState::Reconnecting
     }
 
+    /// Whether [`publish`] would send this new event without any wait, and accept that no queue gets it.
+    pub(super) fn passes_now(&self, event: &Envelope) -> bool {
+        let watch = &self.watches[0];
+        event.address.exchange_name() == watch.name()
+            && watch.check().is_ok()
+            && GuardedStore::passes_events_now(&*self.store)
+            && self.transport.health().state == ConnectionState::Connected
+    }
+
     async fn declare(&self, topology: impl FnOnce(&Naming) -> Topology) -> Result<()> {
         let naming = Defaults::of(&self.transport).naming;
         declare_quietly(&*self.transport, &naming, &topology(&naming)).await.map(drop)

@@ -154,17 +154,18 @@ impl OutboxRelay {
         }
         let outlet =
             Arc::new(Outlet::new(transport, &store, publisher, &env, late_subscribers).await);
+        let local = LocalRelays::of(transport, &*store).zip(Some(Arc::downgrade(&outlet)));
         let link = Link { store: Arc::clone(&store), outlet, env, counters: Arc::clone(&counters) };
         let (leader, merger) =
             (Leader::new(link, tenant.clone(), lease), Merger::new(transport, &store));
-        let (lines, local) = (Lines::new(&store, transport), LocalRelays::of(transport, &*store));
+        let lines = Lines::new(&store, transport);
         let LoopControl { state, stop, abort } = control.clone();
         let task = async move {
             let relay = async {
                 match stop.run_until_cancelled(hold.released()).await {
                     Some(()) if rests => run_on_demand(&leader, &*store, &tenant, &stop).await,
                     Some(()) => {
-                        let _publishing = local.map(LocalRelays::join);
+                        let _publishing = local.map(|(relays, outlet)| relays.join(outlet));
                         leader.run(&stop).await
                     }
                     None if hold.is_for_service() => Ok(()),

@@ -239,7 +239,7 @@ impl Subscription {
     }
 
     /// Sets the maximum number of unacknowledged events, for each partition. Default: three times the concurrency,
-    /// at most 1,000. On PostgreSQL, the default of a durable, unordered subscription grows like a worker's.
+    /// at most 1,000. The default of a durable, unordered subscription grows like a worker's.
     pub fn prefetch(mut self, events: u16) -> Self {
         self.settings.prefetch = Some(events);
         self

@@ -2,10 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use postrider::Postrider;
 use postrider_core::{Address, Binding, Envelope, Exchange, Message, Queue, Topology, Transport};
 use postrider_patterns::{
     EventBus, HandlerError, Store, Subscription,
-    saga::{Saga, SagaCompleted, Sagas},
+    saga::{RunningSagas, Saga, SagaCompleted, Sagas},
     store::Changes,
 };
 use postrider_store_postgres::PostgresStore;
@@ -14,10 +15,7 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::support::{TestDatabase, connect};
 
-async fn open(url: &str) -> (Arc<dyn Transport>, Arc<dyn Store>) {
-    let transport = Arc::new(Postgres::connect(url).await.unwrap());
-    (transport, Arc::new(PostgresStore::connect(url).await.unwrap()))
-}
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Commits events that may be left out, each a key and an address. Returns the routing keys of those that the outbox has got.
 async fn commit(
@@ -41,7 +39,9 @@ async fn commit(
 #[tokio::test]
 async fn an_event_is_left_out_only_if_no_subscriber_can_miss_it() {
     let database = TestDatabase::create().await;
-    let (transport, store) = open(&format!("{}?schema=billing", database.url)).await;
+    let url = format!("{}?schema=billing", database.url);
+    let transport = Postgres::connect(&url).await.unwrap();
+    let store: Arc<dyn Store> = Arc::new(PostgresStore::connect(&url).await.unwrap());
     let topology = Topology::new().exchange(Exchange::topic("bus")).queue(Queue::durable("q"));
     transport.declare(&topology.binding(Binding::queue("bus", "q", "wanted.*"))).await.unwrap();
     // Autovacuum would hold a lock for a moment.
@@ -60,30 +60,33 @@ async fn an_event_is_left_out_only_if_no_subscriber_can_miss_it() {
     client.batch_execute("begin; delete from billing_broker.bindings where false").await.unwrap();
     assert_eq!(commit(&store, &[("f", "bus", "other")]).await, ["other"]);
     client.batch_execute("rollback").await.unwrap();
-    transport.close(Duration::from_secs(10)).await.unwrap();
+    transport.close(TIMEOUT).await.unwrap();
     client.batch_execute("drop schema billing_broker cascade").await.unwrap();
     assert_eq!(commit(&store, &[("g", "bus", "other")]).await, ["other"]);
     database.delete().await;
 }
 
+async fn start_sagas(post: &Postrider) -> RunningSagas {
+    let function =
+        async |saga: Saga, (): ()| saga.run("step", |_| async { Ok::<_, HandlerError>(()) }).await;
+    Sagas::new(post.transport(), post.store().unwrap()).on("once", function).start().await.unwrap()
+}
+
 #[tokio::test]
-async fn the_events_of_a_saga_pass_the_outbox_only_for_a_subscriber() {
+async fn the_events_of_a_saga_pass_the_outbox_only_if_a_subscriber_may_want_them() {
     let database = TestDatabase::create().await;
-    let (transport, store) = open(&database.url).await;
     let client = connect(&database.url).await;
     let passed = async || -> i64 {
         let sql = "select coalesce(pg_sequence_last_value('postrider.outbox_id_seq'), 0)";
         client.query_one(sql, &[]).await.unwrap().get(0)
     };
-    let function =
-        async |saga: Saga, (): ()| saga.run("step", |_| async { Ok::<_, HandlerError>(()) }).await;
-    let sagas = Sagas::new(&transport, &store).on("once", function).start().await.unwrap();
-    let run = async |id: String| sagas.run::<()>("once", &id, &()).await.unwrap();
+    let post = Postrider::open(&database.url).await.unwrap();
+    let sagas = start_sagas(&post).await;
     // The first may precede the relay, or meet a declaration.
     let mut has_skipped = false;
     for number in 0..20 {
         let before = passed().await;
-        run(number.to_string()).await;
+        sagas.run::<()>("once", &number.to_string(), &()).await.unwrap();
         has_skipped |= passed().await == before;
     }
     assert!(has_skipped);
@@ -94,10 +97,22 @@ async fn the_events_of_a_saga_pass_the_outbox_only_for_a_subscriber() {
             let sent = seen.send(event.saga_id);
             async move { Ok(sent?) }
         });
-    let bus = EventBus::new(&transport).await.unwrap();
-    let _audit = bus.subscribe(subscription).await.unwrap();
-    run("watched".to_owned()).await;
+    let bus = EventBus::new(post.transport()).await.unwrap();
+    let audit = bus.subscribe(subscription).await.unwrap();
+    sagas.run::<()>("once", "watched", &()).await.unwrap();
     let arrival = async { while completed.recv().await.unwrap() != "watched" {} };
-    timeout(Duration::from_secs(60), arrival).await.unwrap();
+    timeout(TIMEOUT, arrival).await.unwrap();
+    audit.stop(TIMEOUT).await;
+    sagas.stop(TIMEOUT).await;
+    post.transport().close(TIMEOUT).await.unwrap();
+
+    // The subscriber has lost its queue, so events wait for an operator.
+    client.batch_execute("drop schema postrider_broker cascade").await.unwrap();
+    let post = Postrider::open(&database.url).await.unwrap();
+    let (sagas, before) = (start_sagas(&post).await, passed().await);
+    for number in 20..25 {
+        sagas.run::<()>("once", &number.to_string(), &()).await.unwrap();
+    }
+    assert_eq!(passed().await - before, 10);
     database.delete().await;
 }

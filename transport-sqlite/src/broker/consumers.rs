@@ -129,7 +129,9 @@ impl OpenQueue<'_> {
         dispatched
     }
 
-    /// Undoes the assignment of messages that the application has not seen. They get their places back, and count no attempt.
+    /// Undoes the assignment of messages that the application has not seen, and counts no attempt.
+    ///
+    /// They get their places back. One that had returned before follows the other returned ones.
     pub(crate) fn put_back(&mut self, consumer: i64, tags: (i64, i64)) -> Outcome {
         for mut entry in self.take_held(consumer, tags)? {
             entry.attempts = entry.attempts.saturating_sub(1);

@@ -119,6 +119,11 @@ impl Applicant {
         )))
     }
 
+    pub(super) fn passes_events_now(&self) -> bool {
+        let (now, state) = (self.now(), lock(&self.state));
+        state.hold == Hold::Nothing && state.trusted_until.is_some_and(|it| now < it)
+    }
+
     /// Call it after reading the outbox. A program on the replaced broker may have restored that, and then committed these messages.
     pub(super) async fn check_in_place(&self) -> Result<()> {
         let (now, own) = (self.candidate.store.timestamp(), lock(&self.state).binding.clone());

@@ -56,6 +56,11 @@ impl GuardedStore {
         guard.applicant()?.check_message(is_event).await
     }
 
+    /// Whether [`check_message`](Self::check_message) would pass an event without asking the broker.
+    pub(crate) fn passes_events_now(store: &dyn Store) -> bool {
+        store.guard().is_none_or(|guard| guard.applicant().is_ok_and(|it| it.passes_events_now()))
+    }
+
     /// Reads the outbox for a relay, and fails if another broker has taken the place of its own.
     pub(crate) async fn messages_to_publish(
         store: &dyn Store,

@@ -48,8 +48,9 @@ async fn main() -> Result {
 
     // Its documentation recommends these to busy producers, instead of `insert` and `insert_many`.
     let storage = QueueStorage::new(QueueStorageConfig::default())?;
-    let submit =
-        async |mail: Mail| Ok(storage.enqueue_params_batch(&pool, &[params(&mail)?]).await.map(drop)?);
+    let submit = async |mail: Mail| {
+        Ok(storage.enqueue_params_batch(&pool, &[params(&mail)?]).await.map(drop)?)
+    };
     let submit_all = async |mails: Vec<Mail>| {
         let jobs = mails.iter().map(params).collect::<std::result::Result<Vec<_>, _>>()?;
         Ok(storage.enqueue_params_copy(&pool, &jobs).await.map(drop)?)
