@@ -43,7 +43,7 @@ async fn an_event_is_left_out_only_if_no_subscriber_can_miss_it() {
     let transport = Postgres::connect(&url).await.unwrap();
     let store: Arc<dyn Store> = Arc::new(PostgresStore::connect(&url).await.unwrap());
     let topology = Topology::new().exchange(Exchange::topic("bus")).queue(Queue::durable("q"));
-    transport.declare(&topology.binding(Binding::queue("bus", "q", "wanted.*"))).await.unwrap();
+    transport.declare(&topology.bind(Binding::queue("bus", "q", "wanted.*"))).await.unwrap();
     // Autovacuum would hold a lock for a moment.
     let client = connect(&database.url).await;
     let no_vacuum = "alter table billing_broker.bindings set (autovacuum_enabled = off)";
@@ -98,7 +98,7 @@ async fn the_events_of_a_saga_pass_the_outbox_only_if_a_subscriber_may_want_them
             async move { Ok(sent?) }
         });
     let bus = EventBus::new(post.transport()).await.unwrap();
-    let audit = bus.subscribe(subscription).await.unwrap();
+    let audit = bus.subscribe(subscription.unordered()).await.unwrap();
     sagas.run::<()>("once", "watched", &()).await.unwrap();
     let arrival = async { while completed.recv().await.unwrap() != "watched" {} };
     timeout(TIMEOUT, arrival).await.unwrap();

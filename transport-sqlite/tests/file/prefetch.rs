@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use postrider_core::{Consumer, ConsumerOptions, Transport};
 use postrider_transport_sqlite::Sqlite;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{TIMEOUT, consume, next, open, publish};
+use crate::support::{TIMEOUT, consume, next, open, publish, send};
 
 const MESSAGES: u64 = 1_000;
 const PREFETCH: u64 = 4;
 
 /// Returns a consumer that holds more than its prefetch, and the number of messages that it has acknowledged.
 async fn fast_consumer(transport: &Sqlite) -> (Consumer, u64) {
-    join_all((0..MESSAGES).map(|number| publish(transport, number.to_string()))).await;
+    for number in 0..MESSAGES - 1 {
+        drop(send(transport, number.to_string()).await);
+    }
+    publish(transport, (MESSAGES - 1).to_string()).await;
     let options = ConsumerOptions::default().with_prefetch(PREFETCH as u16).with_max_prefetch(100);
     let (mut fast, mut handled) = (transport.consumer("jobs", options).await.unwrap(), 0);
     while transport.health().consumers[0].buffered <= PREFETCH {
