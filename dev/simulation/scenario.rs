@@ -63,7 +63,8 @@ pub(crate) async fn run(site: Site, plan: fn(u64) -> Plan, coverage: &Coverage) 
         let waited = site.elapsed() - faults_ended;
         {
             let facts = history.facts();
-            let case = Case { plan, facts: &facts, reports: &reports, start, faults_ended };
+            let now = site.elapsed();
+            let case = Case { plan, facts: &facts, reports: &reports, start, faults_ended, now };
             if is_settled(&case, waited) {
                 return coverage.add(plan, &facts, &reports.incidents);
             }

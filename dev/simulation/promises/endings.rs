@@ -103,10 +103,15 @@ pub(super) fn work_ends(case: &Case<'_>) -> Result<(), String> {
         // Its pauses between retries grow to a minute.
         let name = format!("saga '{}' ", item.number);
         let is_named = case.reports.problems.iter().any(|it| it.message.starts_with(&name));
-        // A saga that was named until its hold ended may be in its next step.
+        // A saga that was named until its hold ended may be in its next steps, or in a short pause between them.
         let late = case.faults_ended + Duration::from_secs(60);
-        let mut runs = case.facts.runs.iter().filter(|run| run.number == item.number);
-        let goes_on = runs.any(|run| run.start > late && run.end == Duration::MAX);
+        let runs: Vec<_> = case.facts.runs.iter().filter(|run| run.number == item.number).collect();
+        let recently = late.max(case.now.saturating_sub(Duration::from_secs(20)));
+        let has_just_resumed = runs.windows(2).any(|pair| {
+            pair[1].start > recently.max(pair[0].end.saturating_add(Duration::from_secs(30)))
+        });
+        let goes_on =
+            has_just_resumed || runs.iter().any(|run| run.start > late && run.end == Duration::MAX);
         let holds =
             status.map_or(!submission.is_accepted(), |it| it.is_final() || is_named || goes_on);
         case.require(holds, &format!("a saga is {status:?}"), &[item])?;

@@ -66,6 +66,7 @@ pub(crate) struct Case<'a> {
     /// The date at the start of the run.
     pub(crate) start: postrider::reexports::chrono::DateTime<postrider::reexports::chrono::Utc>,
     pub(crate) faults_ended: Duration,
+    pub(crate) now: Duration,
 }
 
 impl<'a> Case<'a> {
